@@ -17,6 +17,7 @@ import shutil
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from sysconfig import get_config_var
@@ -74,20 +75,32 @@ def would_fit(other: str) -> bool:
     return subprocess.run(ask, cwd=ROOT, stderr=subprocess.DEVNULL).returncode == 0
 
 
+def other_pythons() -> Iterator[str | None]:
+    """Yield the installed interpreters that may be supported, and then one that uv installs."""
+    for minor in range(NEWEST[1], OLDEST[1] - 1, -1):
+        yield shutil.which(f"python3.{minor}")
+    if uv := shutil.which("uv"):
+        find = [uv, "python", "find", "--no-project", "--system", f"3.{NEWEST[1]}"]
+        if subprocess.run(find, capture_output=True).returncode:
+            subprocess.run([uv, "python", "install", "--no-bin", f"3.{NEWEST[1]}"])
+        yield subprocess.run(find, capture_output=True, text=True).stdout.strip()
+
+
 def take_fitting_python(argv: list[str]) -> None:
-    """Switch to another installed interpreter if this one is not supported."""
+    """Switch to another interpreter if this one is not supported."""
     if fits():
         return
     version = re.split("[(|]", sys.version)[0].strip()  # with "free-threading build", if it is one
     this = f"{sys.executable} is {sys.implementation.name} {version}"
-    for minor in range(NEWEST[1], OLDEST[1] - 1, -1):
-        other = shutil.which(f"python3.{minor}")
+    for other in other_pythons():
         if other and would_fit(other):
             print(f"-- {this}: going on with {other}", flush=True)
             os.execv(other, [other, __file__, *argv])
     sys.exit(
-        f"kvnode needs CPython 3.{OLDEST[1]} to 3.{NEWEST[1]}, and {this}. "
-        f"Install one of these beside it, such that python3.{NEWEST[1]} is found, and try again"
+        f"kvnode needs CPython 3.{OLDEST[1]} to 3.{NEWEST[1]}, and {this}. Newer versions lack "
+        "rocksdict, the storage engine. Install uv (`pip install uv`, or your system's package), "
+        f"with which this command gets Python 3.{NEWEST[1]} by itself, or install "
+        f"python3.{NEWEST[1]} beside this one. Then try again"
     )
 
 
@@ -247,6 +260,13 @@ def soak(args: list[str]) -> None:
     become("python", "-m", "tests.soak", *args)
 
 
+def released(args: list[str]) -> None:
+    """Run the latest release's tests of the client, the kit and the CLI against this code."""
+    setup("dev")
+    os.chdir(ROOT)
+    become("python", "-m", "tests.released", *(args or PARALLEL))
+
+
 def lock(args: list[str]) -> None:
     """Update the lock files from pyproject.toml; --upgrade: use newer releases."""
     setup("dev")
@@ -270,6 +290,7 @@ VERBS = {
     "generate": generate,
     "docs": docs,
     "soak": soak,
+    "released": released,
     "lock": lock,
 }
 

@@ -20,6 +20,16 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 SOURCE = Path("kvnode/core/versions/_fast_record.c")
 _SHARED = {"linux": ["-shared"], "darwin": ["-bundle", "-undefined", "dynamic_lookup"]}
 _REQUIRE = "KVNODE_REQUIRE_EXTENSION"
+NEWEST = (3, 14)
+"""The newest Python for which rocksdict has wheels. pip would only say that it finds none."""
+_TOO_NEW = f"""\
+The kvnode server needs Python 3.11 to 3.{NEWEST[1]}, because its storage engine, rocksdict, has no
+build for Python {sys.version_info[0]}.{sys.version_info[1]}. In kvnode's source directory, this \
+installs the server with a Python of its own:
+
+    pip install uv && uv tool install --python 3.{NEWEST[1]} .
+
+An application needs only the client, which runs on this Python: pip install ./client"""
 
 
 class NotCompiledError(Exception):
@@ -75,6 +85,8 @@ class CustomBuildHook(BuildHookInterface):  # type: ignore[type-arg]
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Add the compiled extension to the wheel, and give the wheel this platform's tag."""
+        if self.target_name == "wheel" and sys.version_info[:2] > NEWEST:
+            raise SystemExit(_TOO_NEW)
         if self.target_name == "wheel" and compiled(Path(self.root)) is not None:
             build_data["artifacts"].append("*.abi3.so")
             build_data["pure_python"] = False

@@ -19,6 +19,7 @@ from typing import Any
 import uvloop
 
 from bench import (
+    bulk,
     cache,
     cas,
     compare,
@@ -39,7 +40,9 @@ from bench import (
     scale,
     scale_out,
     single,
+    space,
     starting,
+    web_calls,
 )
 from bench.arguments import parser
 from bench.driver import Result, Settings, Side
@@ -226,12 +229,41 @@ def isolation_cost(arguments: argparse.Namespace) -> int:
     """Print the rates of redis-benchmark with and without isolation."""
     where = _machine(arguments.dir)
     measured = isolation.measure(
-        arguments.baseline, seconds=arguments.seconds, rounds=arguments.rounds, parent=arguments.dir
-    )
+        arguments.baseline, arguments.only, seconds=arguments.seconds, rounds=arguments.rounds,
+        parent=arguments.dir,
+    )  # fmt: skip
     made = isolation.document(machine=where, settings=_kept(arguments), measured=measured)
     print(report.aligned(isolation.table(made)))
     _keep(arguments.json, made)
     return 0
+
+
+def web_request_calls(arguments: argparse.Namespace) -> int:
+    """Print the latency of the calls of a web request, relative to a put or a get."""
+    where = _machine(arguments.dir)
+    plan = web_calls.Plan(
+        callers=arguments.callers, keys=arguments.keys, seconds=arguments.seconds,
+        rounds=arguments.rounds, parent=arguments.dir,
+    )  # fmt: skip
+    measured = web_calls.measure(plan, arguments.baseline, _print_line)
+    settings = _kept(arguments) | {"baseline": measured["baseline"]}
+    made = web_calls.document(machine=where, settings=settings, measured=measured)
+    print("\n\n".join(map(report.aligned, web_calls.tables(made))))
+    _keep(arguments.json, made)
+    return 0
+
+
+def shop_requests(arguments: argparse.Namespace) -> int:
+    """Print how a shop's requests fare. Return 1 if kvnode lost or doubled an operation."""
+    from bench import shop  # noqa: PLC0415 (redis-py is optional)
+
+    plan = shop.Plan(
+        callers=arguments.callers, seconds=arguments.seconds, timeout_s=arguments.timeout_s,
+        down_after_ms=arguments.down_after_ms,
+    )  # fmt: skip
+    shown, rows = tee(shop.measure(plan, arguments.stores, arguments.faults, _print_line))
+    _show_rows("shop", arguments, shown)
+    return int(any(row["lost"] or row["doubled"] for row in rows if row["store"] == "kvnode"))
 
 
 def change_feed(arguments: argparse.Namespace) -> int:
@@ -322,6 +354,29 @@ def _show_rows(kind: str, arguments: argparse.Namespace, measured: Iterable[dict
     return 0
 
 
+def bulk_work(arguments: argparse.Namespace) -> int:
+    """Print how long counts, backups, joins and refills take, and their effect on gets."""
+    plan = bulk.Plan(
+        keys=arguments.keys, value_bytes=arguments.value_bytes, siblings=arguments.siblings,
+        rate=arguments.rate, rounds=arguments.rounds, baseline=arguments.baseline,
+        parent=arguments.dir, cache=arguments.cache,
+    )  # fmt: skip
+    return _show_rows("bulk", arguments, bulk.measure(plan, arguments.cases))
+
+
+def disk_space(arguments: argparse.Namespace) -> int:
+    """Print how disk space returns after removals, what overwrites write, or how queues age."""
+    if arguments.only == "removals":
+        rows = space.removals(arguments.megabytes, arguments.dir)
+    elif arguments.only == "damage":
+        rows = space.damage(arguments.megabytes, arguments.dir)
+    elif arguments.only == "overwrites":
+        rows = space.overwrites(arguments.megabytes, arguments.dir, arguments.kvnode)
+    else:
+        rows = space.queue(arguments.only, arguments.jobs, arguments.nodes, arguments.dir)
+    return _show_rows("space", arguments, rows)
+
+
 def between_regions(arguments: argparse.Namespace) -> int:
     """Print the latencies and the catch-up time of two regions, without and with a delay."""
     where = _machine(arguments.dir)
@@ -377,7 +432,8 @@ def draw(arguments: argparse.Namespace) -> int:
     for path in page.write(kept, arguments.to, form=arguments.form, only=arguments.plots):
         print(path)
     if readme := arguments.readme:
-        readme.write_text(headlines.updated_readme(readme.read_text(), [one for _, one in kept]))
+        text = (arguments.to / page.PAGE).read_text()
+        readme.write_text(headlines.updated_readme(readme.read_text(), text))
     return 0
 
 
@@ -396,9 +452,13 @@ _DOES = {
     "scale": compare_sizes,
     "start": start,
     "idle": idle_cost,
+    "bulk": bulk_work,
+    "space": disk_space,
     "single": single_operations,
     "cas": compare_and_set,
     "isolation": isolation_cost,
+    "web-calls": web_request_calls,
+    "shop": shop_requests,
     "feed": change_feed,
     "cache": hit_rates,
     "overload": under_overload,

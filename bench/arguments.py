@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
-from bench import cas, data_types, feed, profiler
+from bench import bulk, cas, data_types, feed, isolation, profiler
 from bench.compare import FIGURES
 from bench.redis_clients import scenario
 from bench.target import SYSTEMS
@@ -90,6 +90,32 @@ def _add_idle(parser: argparse.ArgumentParser) -> None:
     _add_folder(parser)
 
 
+def _add_bulk(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("cases", nargs="+", choices=bulk.CASES)
+    parser.add_argument("--keys", type=_positive, default=300_000, metavar="N")
+    parser.add_argument("--value-bytes", type=_positive, default=100, metavar="N")
+    parser.add_argument(
+        "--siblings", type=int, default=0, metavar="N", help="further keys that have siblings"
+    )
+    parser.add_argument("--rate", type=float, default=0.0, help="gets per second meanwhile")
+    parser.add_argument("--rounds", type=_positive, default=1, metavar="N")
+    parser.add_argument("--baseline", type=Path, help="another checkout to compare with")
+    parser.add_argument("--cache", type=Path, help="a directory that keeps the data between calls")
+    _add_folder(parser)
+
+
+def _add_space(parser: argparse.ArgumentParser) -> None:
+    parts = ("removals", "damage", "overwrites", "list", "claim")
+    parser.add_argument("--only", choices=parts, default=parts[0], help="what to measure")
+    parser.add_argument("--megabytes", type=_positive, default=100, metavar="N", help="per node")
+    parser.add_argument("--jobs", type=_positive, default=200_000, metavar="N", help="per queue")
+    parser.add_argument("--nodes", type=_positive, default=3, metavar="N", help="for a queue")
+    parser.add_argument(
+        "--kvnode", default="", metavar="COMMAND", help="another release, for `overwrites`"
+    )
+    _add_folder(parser)
+
+
 def _add_single(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--keys", type=_positive, default=100, metavar="N", help="operations of each kind per round"
@@ -112,7 +138,40 @@ def _add_regions(parser: argparse.ArgumentParser) -> None:
 
 def _add_isolation(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--baseline", metavar="PATH", help="the kvnode command of another version")
+    parser.add_argument(
+        "--only",
+        type=_several(_word(isolation.COMMANDS)),
+        default=isolation.COMMANDS,
+        metavar="COMMAND,...",
+        help="the default is all",
+    )
     _add_resp(parser)
+
+
+def _add_web_calls(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--baseline",
+        type=lambda text: Path(text) if text else None,
+        metavar="CHECKOUT",
+        help="alternate with the nodes and the client of this checkout",
+    )
+    parser.add_argument("--callers", type=_several(_positive), default=(1, 50), metavar="N,...")
+    parser.add_argument("--keys", type=_several(_positive), default=(1, 200), metavar="N,...")
+    _add_resp(parser)
+    parser.set_defaults(seconds=0.2, rounds=7)
+
+
+def _add_shop(parser: argparse.ArgumentParser) -> None:
+    parser.formatter_class = argparse.ArgumentDefaultsHelpFormatter
+    add, faults = parser.add_argument, ("none", *scenario.FAULTS)
+    add("--stores", nargs="+", choices=scenario.STORES, default=scenario.STORES, help="the stores")
+    add("--faults", nargs="+", choices=faults, default=("none", "kill", "freeze"), help="the runs")
+    add("--callers", type=_positive, default=50, metavar="N", help="concurrent requests")
+    add("--seconds", type=_duration, default=15.0, help="duration of each run")
+    add("--timeout-s", type=_duration, default=10.0, help="for an operation with its retries")
+    add("--down-after-ms", type=_positive, default=1_000, help="Sentinel's down-after-milliseconds")
+    add("--json", type=Path, metavar="FILE", help="save the results")
+    parser.set_defaults(dir=None)
 
 
 def _add_feed(parser: argparse.ArgumentParser) -> None:
@@ -413,9 +472,13 @@ _COMMANDS: Mapping[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] =
     "saturation": ("compare their CPU time per operation under full load", _add_saturation),
     "start": ("measure the time from `kvnode up` to the first put", _add_start),
     "idle": ("measure the startup and idle cost of clusters, and lose nodes", _add_idle),
+    "bulk": ("measure counts, backups, joins and refills of filled nodes", _add_bulk),
+    "space": ("measure how the disk space of removed data returns", _add_space),
     "single": ("measure each kind of operation with one request in flight", _add_single),
     "cas": ("measure compare-and-set on one key, with one caller and with many", _add_cas),
     "isolation": ("measure what isolation costs Redis commands", _add_isolation),
+    "web-calls": ("compare the calls of a web request with a put or a get", _add_web_calls),
+    "shop": ("run a shop's requests while a node fails, beside Sentinel", _add_shop),
     "feed": ("measure the cost, throughput and delay of the change feed", _add_feed),
     "cache": ("compare the hit rate of eviction with that of Redis", _add_cache),
     "overload": ("measure puts on nodes with a CPU quota", _add_overload),

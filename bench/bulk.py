@@ -1,25 +1,22 @@
 """Measures counts, backups, joins and refills of three filled nodes, optionally under load.
 
-    python -m bench.bulk count backup --keys 5000000 --siblings 100 --rate 10
-    python -m bench.bulk join refill --keys 2000000 --baseline OLD
+    python -m bench bulk count backup --keys 5000000 --siblings 100 --rate 10
+    python -m bench bulk join refill --keys 2000000 --baseline OLD
 
 Every run starts from a copy of the same data, and is timed through the CLI. With `--baseline`,
-the runs alternate with those of another checkout. Each run prints one line of JSON.
+the runs alternate with those of another checkout.
 """
 
 from __future__ import annotations
 
-import argparse
 import dataclasses
-import json
 import os
 import shutil
-import signal
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
@@ -43,55 +40,56 @@ _POLL_S = 0.2
 _TIMEOUT_S = 3_600
 
 
-def main(words: Sequence[str] | None = None) -> int:
-    """Run the benchmark."""
-    parser = argparse.ArgumentParser(prog="python -m bench.bulk", description="Measure bulk work.")
-    parser.add_argument("cases", nargs="+", choices=CASES)
-    parser.add_argument("--keys", type=int, default=300_000)
-    parser.add_argument("--value-bytes", type=int, default=100)
-    parser.add_argument("--siblings", type=int, default=0, help="further keys that have siblings")
-    parser.add_argument("--rate", type=float, default=0.0, help="gets per second meanwhile")
-    parser.add_argument("--rounds", type=int, default=1)
-    parser.add_argument("--baseline", type=Path, help="another checkout to compare with")
-    parser.add_argument("--cache", type=Path, help="a directory that keeps the data between calls")
-    options = parser.parse_args(words)
-    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
-    checkouts = [_HERE, options.baseline.resolve()] if options.baseline else [_HERE]
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """The parameters of the benchmark."""
+
+    keys: int
+    value_bytes: int
+    siblings: int
+    """The number of further keys that have siblings."""
+    rate: float
+    """The gets per second during the work, or 0 for none."""
+    rounds: int
+    baseline: Path | None
+    parent: Path | None
+    cache: Path | None
+    """A directory that keeps the filled nodes for the next call, and replaces `parent`."""
+
+
+def measure(plan: Plan, cases: Sequence[str]) -> Iterator[dict[str, Any]]:
+    """Yield the figures of each run."""
+    checkouts = [_HERE, plan.baseline.resolve()] if plan.baseline else [_HERE]
     with (
-        tempfile.TemporaryDirectory(prefix="kvnode-bench-", dir=options.cache) as made,
+        tempfile.TemporaryDirectory(prefix="kvnode-bench-", dir=plan.cache or plan.parent) as made,
         closing(Ports(_NODES + 1)) as ports,
     ):
-        source = (options.cache or Path(made)) / f"{options.keys}x{options.value_bytes}"
+        source = (plan.cache or Path(made)) / f"{plan.keys}x{plan.value_bytes}"
         if not source.exists():
-            _create(Path(made) / "new", ports.numbers[0], options).rename(source)
-        for _ in range(options.rounds):
-            for case in options.cases:
+            _create(Path(made) / "new", ports.numbers[0], plan).rename(source)
+        for _ in range(plan.rounds):
+            for case in cases:
                 for checkout in checkouts:
-                    figures = _run(case, checkout, source, Path(made) / "run", options)
-                    print(
-                        json.dumps({"case": case, "checkout": checkout.name} | figures), flush=True
-                    )
+                    row = {"case": case, "version": "this" if checkout is _HERE else "baseline"}
+                    yield row | _run(case, checkout, source, Path(made) / "run", plan)
             checkouts.reverse()
-    return 0
 
 
-def _create(directory: Path, port: int, options: argparse.Namespace) -> Path:
+def _create(directory: Path, port: int, plan: Plan) -> Path:
     settings = configured(_NODES, port, Durability.FSYNC)
     limits = dataclasses.replace(settings.limits, scrub_bytes_per_s=0, settle_after_ms=3_600_000)
     cluster = LocalCluster.create(directory, dataclasses.replace(settings, limits=limits))
     try:
         serving("kvnode", cluster)  # The first start initializes the data directories.
         cluster.stop()
-        fill(cluster, options.keys, options.value_bytes, _SEED)
+        fill(cluster, plan.keys, plan.value_bytes, _SEED)
         let_rest(serving("kvnode", cluster).pids)
     finally:
         cluster.stop()
     return directory
 
 
-def _run(
-    case: str, checkout: Path, source: Path, directory: Path, options: argparse.Namespace
-) -> dict[str, Any]:
+def _run(case: str, checkout: Path, source: Path, directory: Path, plan: Plan) -> dict[str, Any]:
     shutil.copytree(source, directory, copy_function=_copy)
     cluster, kvnode = LocalCluster.open(directory), partial(_kvnode, checkout, directory)
     seeds = ",".join(cluster.addresses)
@@ -99,7 +97,7 @@ def _run(
         with ThreadPoolExecutor(_NODES) as pool:  # Before 0.6.0, `start` takes one node.
             list(pool.map(partial(kvnode, "start"), cluster.nodes))
         with kvclient.Client(seeds, timeout=30) as db:
-            for number in range(options.siblings):
+            for number in range(plan.siblings):
                 context = db.put(f"siblings:{number}", b"").context
                 for value in (b"a", b"b"):
                     db.put(f"siblings:{number}", value, context=context)
@@ -111,35 +109,35 @@ def _run(
                 "count": partial(kvnode, "count"),
                 "backup": partial(kvnode, "backup", str(directory / "backups")),
                 "join": partial(kvnode, "add", "--yes"),
-                "refill": partial(_refill, kvnode, db, options.keys),
+                "refill": partial(_refill, kvnode, db, plan.keys),
             }
-            return _measure(work[case], seeds, options)
+            return _measure(work[case], seeds, plan)
     finally:
         LocalCluster.open(directory).stop()  # It may have a fourth node now.
         shutil.rmtree(directory)
 
 
-def _measure(work: Callable[[], str], seeds: str, options: argparse.Namespace) -> dict[str, Any]:
+def _measure(work: Callable[[], str], seeds: str, plan: Plan) -> dict[str, Any]:
     job = Job(
-        workload="get", draw="uniform", value_bytes=options.value_bytes, keys=options.keys,
-        seed=_SEED, in_flight=1_024, rate=options.rate, seconds=1.0,
+        workload="get", draw="uniform", value_bytes=plan.value_bytes, keys=plan.keys,
+        seed=_SEED, in_flight=1_024, rate=plan.rate, seconds=1.0,
     )  # fmt: skip
     gets = RunResults()
     with workers.working(workers.Generator(where=seeds)) as load, ThreadPoolExecutor(1) as pool:
-        if options.rate:
+        if plan.rate:
             load.run(job)
         began = time.monotonic()
         running = pool.submit(lambda: (work(), time.monotonic() - began))
-        while options.rate and not running.done():
+        while plan.rate and not running.done():
             gets.add(load.run(job).tally)
     output, seconds = running.result()
-    figures: dict[str, Any] = {"seconds": round(seconds, 2)}
-    if gets.operations:
-        figures["p99_ms"] = round(gets.all_latencies().quantile(0.99) / 1e6, 1)
-        figures["failed"] = sum(gets.faults.values())
-    if estimates := [line for line in output.splitlines() if "idle" in line]:
-        figures["plan"] = estimates[0]
-    return figures
+    p99_ms = round(gets.all_latencies().quantile(0.99) / 1e6, 1) if gets.operations else None
+    return {
+        "seconds": round(seconds, 2),
+        "get p99 ms": p99_ms,
+        "failed gets": sum(gets.faults.values()) if plan.rate else None,
+        "estimate": next((line.strip() for line in output.splitlines() if "idle" in line), None),
+    }
 
 
 def _refill(kvnode: Callable[..., str], db: kvclient.Client, keys: int) -> str:
@@ -168,7 +166,3 @@ def _copy(source: str, target: str) -> None:
         Path(target).read_bytes()
     else:
         shutil.copy2(source, target)
-
-
-if __name__ == "__main__":
-    raise SystemExit(main())

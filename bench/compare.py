@@ -25,15 +25,16 @@ from typing import Any, NamedTuple
 from bench import usage
 from bench.driver import Load, in_turn, loading
 from bench.report import aligned
-from bench.target import BenchError
+from bench.target import BenchError, Target
 from kvnode.bench import summary
 from kvnode.bench.workers import Generator, RunMetrics, working
 from kvnode.bench.workload import BATCH, Job, default_keys
 
 _SERVE = """\
-import json, pathlib, sys
+import json, pathlib, signal, sys
 from bench.cluster import started
 from bench.target import Wanted
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # Exiting stops the nodes.
 with started(Wanted(parent=pathlib.Path(sys.argv[1]) if sys.argv[1] else None)) as target:
     print(json.dumps([target.where, dict(target.pids)]), flush=True)
     sys.stdin.readline()
@@ -149,37 +150,46 @@ FIGURES: dict[str, Figure] = {
 }
 
 
-@contextmanager
-def serving(checkout: Path, folder: Path | None) -> Iterator[Side]:
-    """Run a three-node cluster and two load generators from a checkout, or raise BenchError."""
+def interpreter(checkout: Path) -> tuple[str, dict[str, str]]:
+    """Return the Python and the environment that run a checkout's code, or raise BenchError."""
     if not (checkout / "bench" / "cluster.py").exists():
         raise BenchError(f"{checkout} is not a checkout of kvnode")
     root = checkout.resolve()
     own = root / ".venv" / "bin" / "python"
-    python = str(own) if own.exists() else sys.executable
     path = os.pathsep.join(str(root / part) for part in (".", "client", "proto"))
-    environment = {**os.environ, "PYTHONPATH": path}
-    command = [python, "-c", _SERVE, str(folder or "")]
-    with (
-        subprocess.Popen(
-            command,
-            cwd=root,
-            env=environment,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-        ) as server,
-        ExitStack() as stack,
-    ):
-        assert server.stdin is not None
+    return str(own) if own.exists() else sys.executable, {**os.environ, "PYTHONPATH": path}
+
+
+@contextmanager
+def running(checkout: Path, *arguments: str) -> Iterator[subprocess.Popen[str]]:
+    """Run a checkout's Python with pipes. The program must exit when its input is closed."""
+    python, environment = interpreter(checkout)
+    with subprocess.Popen(
+        [python, *arguments], cwd=checkout, env=environment, text=True,
+        stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+    ) as process:  # fmt: skip
+        yield process
+
+
+@contextmanager
+def cluster_of(checkout: Path, folder: Path | None) -> Iterator[Target]:
+    """Run a three-node cluster from a checkout, or raise BenchError."""
+    with running(checkout, "-c", _SERVE, str(folder or "")) as server:
         assert server.stdout is not None
-        stack.callback(server.stdin.close)  # Closing stdin stops the cluster.
         if not (line := server.stdout.readline()):
             raise BenchError(f"the cluster of {checkout} failed to start; see its output above")
         where, pids = json.loads(line)
-        generator = Generator(where=where, python=python, environment=environment)
+        yield Target(name="kvnode", where=where, pids=pids)
+
+
+@contextmanager
+def serving(checkout: Path, folder: Path | None) -> Iterator[Side]:
+    """Run a three-node cluster and two load generators from a checkout, or raise BenchError."""
+    python, environment = interpreter(checkout)
+    with cluster_of(checkout, folder) as target, ExitStack() as stack:
+        generator = Generator(where=target.where, python=python, environment=environment)
         load, beside = (stack.enter_context(working(generator)) for _ in range(2))
-        yield Side(pids=pids, load=load, beside=beside)
+        yield Side(pids=target.pids, load=load, beside=beside)
 
 
 def measure(
@@ -204,10 +214,11 @@ def measure(
                 found[place] = FIGURES[name].measure(sides[place], seconds)
             taken[name].append((found[0], found[1]))
             tell(f"round {number + 1}  {name}  {found[0]:,.2f}  {found[1]:,.2f}")
-    return [_row(name, pairs) for name, pairs in taken.items()]
+    return [summarized(name, pairs) for name, pairs in taken.items()]
 
 
-def _row(name: str, pairs: Sequence[tuple[float, float]]) -> Row:
+def summarized(name: str, pairs: Sequence[tuple[float, float]]) -> Row:
+    """Return the medians and the ratios of each round's old and new value."""
     old, new = (statistics.median(each) for each in zip(*pairs, strict=True))
     ratios = sorted(after / before for before, after in pairs)
     quarter = len(ratios) // 4

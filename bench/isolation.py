@@ -9,7 +9,7 @@ from __future__ import annotations
 import statistics
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
@@ -66,7 +66,12 @@ def _rate(address: str, command: str, operations: int) -> float:
 
 
 def measure(
-    baseline: str | None, *, seconds: float, rounds: int, parent: Path | None
+    baseline: str | None,
+    commands: Sequence[str],
+    *,
+    seconds: float,
+    rounds: int,
+    parent: Path | None,
 ) -> dict[str, Any]:
     """Return the baseline's version or None, and for each command each side's rate in every round.
 
@@ -82,7 +87,7 @@ def measure(
         }
         if baseline:
             sides["baseline"] = stack.enter_context(_cluster(baseline, parent))
-        for command in COMMANDS:
+        for command in commands:
             # The tool needs a count, so each run is sized by the rate of the side's previous run.
             rates = {
                 side: [_rate(address, command, int(seconds * _WARM_UP_OPERATIONS_PER_S))]

@@ -40,6 +40,7 @@ def _place_order(db: Client) -> None:
     db.get("cart")
     db.put_if("order", b"figs", absent=True)
     db.decr("stock")
+    db.put("receipt", b"figs")
     db.delete("cart")
 
 
@@ -52,10 +53,10 @@ def resets_s(cluster: Cluster, db: Client, count: int) -> Iterator[float]:
         yield time.monotonic() - began
 
 
-def rounds_s(cluster: Cluster, db: Client) -> list[float]:
+def rounds_s(cluster: Cluster, db: Client, **options: bool) -> list[float]:
     """Return the duration of each round of `each_fault`, including the application's calls."""
     times = [time.monotonic()]
-    for fault in cluster.each_fault():
+    for fault in cluster.each_fault(only=None, **options):
         db.put("stock", b"10")
         with fault, suppress(KVError):
             _place_order(db)
@@ -97,6 +98,7 @@ def main() -> None:
             ["step", "count", "median, s", "longest, s"],
             _row("reset", resets_s(cluster, db, tests)),
             _row("round of each_fault", rounds_s(cluster, db)),
+            _row("with crashes and races", rounds_s(cluster, db, crashes=True, races=True)),
         ]
     print(report.aligned(rows), flush=True)
     shared_s, own_s = suite_s("shared_kvcluster", tests), suite_s("kvcluster", tests)

@@ -1,8 +1,14 @@
-"""Runs single operations with either client, for bench/calls.py and bench/single.py."""
+"""Runs single operations with either client, for calls.py, single.py and web_calls.py.
+
+This module imports nothing from bench/, so it can run as a script with the client of any checkout.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import itertools
+import json
+import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -15,9 +21,12 @@ import kvclient
 OPERATIONS = ("put", "get", "incr", "touch", "range", "put_if", "get_latest", "next_number")
 Run: TypeAlias = Callable[[str], list[float]]
 """Runs the named operation once on each key, and returns the latencies in seconds."""
+RunOn: TypeAlias = Callable[[str, Sequence[str], int], list[float]]
+"""Like `Run`, for the given keys, which are divided among a number of concurrent callers."""
 
 _VALUE = b"v" * 100
 _ENTRIES = [(f"entry{number}", _VALUE) for number in range(10)]
+_FIELDS = {f"field{number}": _VALUE for number in range(5)}
 _TTL_S = 3600
 
 
@@ -31,6 +40,7 @@ def _operations(
     """
     collections = {key: db.collection(key) for key in keys}
     registers: dict[str, str] = {}
+    scores = itertools.count(1)  # An unchanged score would need no write.
 
     def put_if(key: str) -> Any:
         if key in registers:
@@ -52,6 +62,15 @@ def _operations(
         "put_if": put_if,
         "get_latest": get_latest,
         "next_number": lambda key: db.next_number(f"sequence-{key}"),
+        "load hashes": lambda key: db.hash(f"hash-{key}").update(_FIELDS),
+        "load scores": lambda key: db.sorted_set(f"scores-{key}").update(dict.fromkeys(_FIELDS, 0)),
+        "hash put": lambda key: db.hash(f"hash-{key}").put("field0", _VALUE),
+        "hash get": lambda key: db.hash(f"hash-{key}").get("field0"),
+        "hash items": lambda key: collect(db.hash(f"hash-{key}").items()),
+        "sorted set put": lambda key: db.sorted_set(f"scores-{key}").put("field0", next(scores)),
+        "sorted set incr": lambda key: db.sorted_set(f"scores-{key}").incr("field1"),
+        "append": lambda key: db.list(f"queue-{key}").append(_VALUE),
+        "popleft": lambda key: db.list(f"queue-{key}").popleft(),
     }
 
 
@@ -86,7 +105,12 @@ def async_client(
 
     The keys are divided among `callers` concurrent tasks.
     """
+    with _async_runner(where, keys, options) as run:
+        yield _loaded(lambda name: run(name, keys, callers))
 
+
+@contextmanager
+def _async_runner(where: str, keys: Sequence[str], options: Mapping[str, Any]) -> Iterator[RunOn]:
     async def collect(listing: Any) -> list[Any]:
         return [entry async for entry in listing]
 
@@ -101,10 +125,10 @@ def async_client(
             latencies.append(time.perf_counter() - began)
         return latencies
 
-    async def run(operation: Callable[[str], Any]) -> list[float]:
-        if callers == 1:  # A task would add to the calls that are counted.
-            return await call(operation, keys)
-        calls = [call(operation, keys[first::callers]) for first in range(callers)]
+    async def run(operation: Callable[[str], Any], used: Sequence[str], count: int) -> list[float]:
+        if count == 1:  # A task would add to the calls that are counted.
+            return await call(operation, used)
+        calls = [call(operation, used[first::count]) for first in range(count)]
         return [latency for each in await asyncio.gather(*calls) for latency in each]
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -112,9 +136,20 @@ def async_client(
         db = complete(connect())
         try:
             operations = _operations(db, keys, collect)
-            yield _loaded(lambda name: complete(run(operations[name])))
+            yield lambda name, used, callers: complete(run(operations[name], used, callers))
         finally:
             complete(db.close())
 
 
 CLIENTS = {"AsyncClient": async_client, "Client": sync_client}
+
+
+def _serve(where: str, options: str) -> None:
+    """Read the arguments of a `RunOn` from each line of input, and print its result, as JSON."""
+    with _async_runner(where, (), json.loads(options)) as run:
+        for line in sys.stdin:
+            print(json.dumps(run(*json.loads(line))), flush=True)
+
+
+if __name__ == "__main__":
+    _serve(*sys.argv[1:])

@@ -26,8 +26,10 @@ from bench import (
     report,
     resp,
     scale,
+    scale_out,
     single,
     starting,
+    web_calls,
 )
 from bench.target import BenchError
 from kvnode.bench.histogram import Histogram
@@ -209,9 +211,12 @@ def _scaled_out(name: str, document: Document) -> tuple[list[str], list[Plot]]:
         f"once. One process keeps {document['settings']['in_flight']} operations in flight "
         "for each node. The segments are TCP segments\n"
         "with data, including heartbeats. A large cluster sends smaller messages, because the "
-        "calls that\nfollow one response go to different groups.\n"
+        "calls that\nfollow one response go to different groups.\n\n"
+        "**The ratio shows the overhead of a large cluster, and not its scaling,** because both "
+        f"sides\nshare the same {document['machine']['processors']} processors. Scaling across "
+        "machines has not been measured.\n"
     )
-    lines = [_heading("Throughput of larger clusters"), about]
+    lines = [_heading("Throughput of larger clusters"), about, _about_overloaded(document)]
     return [*lines, *_markdown_tables([report.tabulated(document["rows"])])], []
 
 
@@ -221,9 +226,40 @@ def _saturated(name: str, document: Document) -> tuple[list[str], list[Plot]]:
         f"{document['settings']['in_flight']} operations\n"
         "in flight for each node. The CPU time is that of all nodes together, without the client.\n"
         "It limits the throughput when each node has its own machine. The ratio divides the large\n"
-        "cluster's CPU time by that of the separate ones, so 1 means linear scaling.\n"
+        "cluster's CPU time by that of the separate ones, so 1 means no overhead.\n"
     )
-    lines = [_heading("CPU time of larger clusters at saturation"), about]
+    title = "CPU time of larger clusters at saturation"
+    lines = [_heading(title), about, _about_overloaded(document)]
+    return [*lines, *_markdown_tables([report.tabulated(document["rows"])])], []
+
+
+def _about_overloaded(document: Document) -> str:
+    how_often = "The last two columns count such calls in all rounds together."
+    if "Overloaded" not in document["rows"][0]:
+        how_often = "How often that happened was not measured in this run."
+    return (
+        "A call that raises `Overloaded` does not count as an operation, and its caller pauses "
+        f"for {scale_out.SHED_PAUSE_S:g} s.\n{how_often}\n"
+    )
+
+
+def _bulk_work(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    about = (
+        "Three nodes hold {keys:,} keys of {value_bytes:,} bytes, and serve {rate:,g} gets a "
+        "second meanwhile.\nA join adds a fourth node, and a refill starts one of the three with "
+        "an empty data directory.\nThe times include the start of that node. Each row is one run.\n"
+    ).format_map(document["settings"])
+    lines = [_heading("Joins and refills"), about]
+    return [*lines, *_markdown_tables([report.tabulated(document["rows"])])], []
+
+
+def _disk_space(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    about = (
+        "This is one run of `python -m bench space --only {only} --megabytes {megabytes}`. Sizes "
+        "are those of\none node's store. The [guide](../README.md#other-benchmarks) says what it "
+        "measures.\n"
+    ).format_map(document["settings"])
+    lines = [_heading("Reclaiming disk space"), about]
     return [*lines, *_markdown_tables([report.tabulated(document["rows"])])], []
 
 
@@ -279,6 +315,32 @@ def _isolation(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     )
     lines = [_heading("Redis commands and their isolation"), about]
     return [*lines, *_markdown_tables([isolation.table({**document, "baseline": None})])], []
+
+
+def _web_calls(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    about = (
+        "The callers share one `AsyncClient`. A hash has five fields of 100 bytes, and a sorted\n"
+        "set has five members. The cost divides a call's median latency by that of a put or a get\n"
+        "with the same callers and keys. The memory is the resident size of all three nodes.\n"
+    )
+    if baseline := document["baseline"]:
+        about += f"The baseline is commit `{baseline}`. A ratio below 1 is an improvement on it.\n"
+    lines = [_heading("The calls of a web request"), about]
+    return [*lines, *_markdown_tables(web_calls.tables(document))], []
+
+
+def _shop(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    about = (
+        "Each of {callers} callers repeats a request that renews a session, reads the cart, adds "
+        "an item and pushes\na job. Redis has Sentinel, `appendfsync always`, `WAIT 1` after each "
+        "write, and a\n`down-after-milliseconds` of {down_after_ms:,}. Both clients retry an "
+        "operation for up to {timeout_s:g} s. A node fails\nafter a third of the run and stays "
+        "down. Each row is one run. A stall delays only one request of each\ncaller, so read the "
+        "slowest request together with the p99. The [guide](../README.md#the-shops-requests)\n"
+        "explains the method and the columns.\n"
+    ).format_map(document["settings"])
+    lines = [_heading("A shop's requests, beside Redis with Sentinel"), about]
+    return [*lines, *_markdown_tables([report.tabulated(document["rows"])])], []
 
 
 def _feed(name: str, document: Document) -> tuple[list[str], list[Plot]]:
@@ -370,6 +432,8 @@ _SECTIONS = {
     "sick": _sick_node,
     "scale-out": _scaled_out,
     "saturation": _saturated,
+    "bulk": _bulk_work,
+    "space": _disk_space,
     "idle": _idle,
     "scale": _scaled,
     "start": _started,
@@ -377,6 +441,8 @@ _SECTIONS = {
     "cas": _compared_and_set,
     "resp": _redis_protocol,
     "isolation": _isolation,
+    "web-calls": _web_calls,
+    "shop": _shop,
     "feed": _feed,
     "cache": _hit_rates,
     "redis-clients": _redis_clients,

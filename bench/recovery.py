@@ -1,4 +1,4 @@
-"""Measures how long four idle nodes take to deliver hints, refill a node and reap tombstones.
+"""Measures how long four idle nodes take to deliver hints and to reap tombstones.
 
     python -m bench.recovery [--keys 100000]
     OLD/.venv/bin/python -P bench/recovery.py    # the same for another checkout
@@ -29,7 +29,7 @@ def seconds_until(is_done: Callable[[], bool]) -> float:
 
 
 def measure(count: int) -> None:
-    """Print the duration of each of the three jobs for `count` keys of 100 bytes."""
+    """Print the duration of each of the two jobs for `count` keys of 100 bytes."""
     keys = [b"key:%08d" % number for number in range(count)]
     batches = [keys[at : at + _BATCH] for at in range(0, count, _BATCH)]
     with Cluster(4, links=False) as nodes, nodes.client(timeout=60) as db:
@@ -43,12 +43,6 @@ def measure(count: int) -> None:
         hints = total("hints_pending")
         nodes.revive("n3")
         print(f"{hints:,.0f} hints: {seconds_until(lambda: not total('hints_pending')):.1f} s")
-
-        nodes.wipe("n3")
-        began = time.monotonic()
-        nodes.revive("n3", timeout_s=_PATIENCE_S)
-        seconds_until(lambda: not nodes.metric("n3", "partitions_unproven"))
-        print(f"refill of {count:,} keys: {time.monotonic() - began:.1f} s")
 
         began = time.monotonic()  # Reaping begins while the deletes are still arriving.
         for batch in batches:

@@ -1,7 +1,7 @@
 """Compares one large cluster with separate clusters of three nodes, which share nothing.
 
-Both sides have the same number of nodes and the same load, and compete for the same cores. A ratio
-of 1 therefore means that the large cluster would scale perfectly on enough machines.
+Both sides have the same number of nodes and the same load, and compete for the same cores. The
+ratio therefore shows the overhead of a large cluster, and not how it scales on more machines.
 
 Invariants:
 - One process drives each side, with one client for each cluster.
@@ -31,7 +31,7 @@ SMALL = 3
 _KEYS_PER_NODE = 1_000
 _VALUE = bytes(100)
 _WARM_S = 1.5
-_SHED_PAUSE_S = 0.5
+SHED_PAUSE_S = 0.5
 _CALLS = ("put", "get")
 
 
@@ -53,14 +53,17 @@ class Rates(NamedTuple):
     segments_per_op: float
     nodes_us_per_op: float
     client_us_per_op: float
+    done: int
+    overloaded: int
+    """The calls that raised `Overloaded`. They are not among those that are done."""
 
 
 class _Load:
-    """Keeps a fixed number of calls in flight, and counts those that have returned."""
+    """Keeps a fixed number of calls in flight, and counts those that succeed or are refused."""
 
     def __init__(self, call: str) -> None:
         self._call = call
-        self.done = 0
+        self.done = self.overloaded = 0
         self.on_return = asyncio.Event()
         self.is_over = False
 
@@ -71,8 +74,9 @@ class _Load:
             key = choose(keys)
             try:
                 await (db.put(key, _VALUE) if self._call == "put" else db.get(key))
-            except Overloaded:  # At saturation, the client may shed a call. It is not counted.
-                await asyncio.sleep(_SHED_PAUSE_S)
+            except Overloaded:
+                self.overloaded += 1
+                await asyncio.sleep(SHED_PAUSE_S)
                 continue
             self.done += 1
             self.on_return.set()
@@ -81,7 +85,7 @@ class _Load:
 async def _rates(load: _Load, pids: dict[str, int], seconds: float) -> Rates:
     await asyncio.sleep(min(_WARM_S, seconds))
     before, segments, done = usage.read(pids), usage.data_segments(), load.done
-    began, client_s = time.monotonic(), time.process_time()
+    began, client_s, overloaded = time.monotonic(), time.process_time(), load.overloaded
     await asyncio.sleep(seconds)
     load.on_return.clear()
     await load.on_return.wait()
@@ -91,6 +95,8 @@ async def _rates(load: _Load, pids: dict[str, int], seconds: float) -> Rates:
         segments_per_op=(usage.data_segments() - segments) / done,
         nodes_us_per_op=1e6 * sum(usage.read(pids).since(before).processes.values()) / done,
         client_us_per_op=1e6 * (time.process_time() - client_s) / done,
+        done=done,
+        overloaded=load.overloaded - overloaded,
     )
 
 
@@ -144,6 +150,17 @@ def _rounds(
             yield size, call, [(a[call], b[call]) for a, b in zip(one, separate, strict=True)]
 
 
+def _overloaded(pairs: Sequence[tuple[Rates, Rates]]) -> dict[str, str]:
+    """Return each side's refused calls in all rounds, because a median would hide rare ones."""
+
+    def share(runs: Sequence[Rates]) -> str:
+        refused = sum(each.overloaded for each in runs)
+        return f"{refused:,} of {refused + sum(each.done for each in runs):,}"
+
+    one, separate = zip(*pairs, strict=True)
+    return {"Overloaded": share(one), "separate Overloaded": share(separate)}
+
+
 def measure(plan: Plan, sizes: Sequence[int]) -> Iterator[dict[str, Any]]:
     """Yield the median throughput for each size and call, or raise BenchError."""
     for size, call, pairs in _rounds(plan, sizes):
@@ -157,6 +174,7 @@ def measure(plan: Plan, sizes: Sequence[int]) -> Iterator[dict[str, Any]]:
             "separate segments/op": round(median(b.segments_per_op for _, b in pairs), 2),
             "nodes us/op": round(median(a.nodes_us_per_op for a, _ in pairs)),
             "client us/op": round(median(a.client_us_per_op for a, _ in pairs)),
+            **_overloaded(pairs),
         }
 
 
@@ -173,4 +191,5 @@ def measure_cpu(plan: Plan, sizes: Sequence[int]) -> Iterator[dict[str, Any]]:
             ),
             "ops/s": round(median(a.per_s for a, _ in pairs)),
             "separate ops/s": round(median(b.per_s for _, b in pairs)),
+            **_overloaded(pairs),
         }

@@ -36,6 +36,10 @@ class Kvnode:
         """Return the next node. Sentinel clients follow, because they try the nodes in order."""
         return turn % MACHINES
 
+    def first_replica(self, key: str) -> int:
+        """Return the first node in a key's preference list."""
+        return self._cluster.ids.index(self._cluster.replicas_of(key)[0])
+
     def send(self, machine: int, number: signal.Signals) -> None:
         """Signal a node."""
         self._cluster.kill(self._cluster.ids[machine], signal=number)

@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
 # Repeats every measurement, and replaces the page, data and plots in this directory, and the table in
-# the project's README. It takes about 65 minutes, and needs an otherwise idle machine.
+# the project's README. It takes about 75 minutes, and needs an otherwise idle machine.
 #
 #     make.sh            measure the committed tree
 #     make.sh STEP...    measure only these steps, and keep the other results on the page
 #     make.sh --smoke    try the steps briefly, and write the page to a temporary directory
+#
+# If BASELINE names another checkout, the step web-calls compares with it.
 #
 # It needs a C compiler, the development environment and `pip install -e '.[peers,page]' hatchling`.
 # Some steps also need root, etcd, Redis, Go, Node.js with npm, strace, or Java with Maven.
@@ -52,8 +54,8 @@ uses() {
 }
 tools=() checks=('import matplotlib')
 uses synced large own cas failover sick feed && tools+=(etcd) checks+=('import aetcd')
-uses synced resp redis-clients cache && tools+=(redis-server redis-cli)
-uses synced isolation resp redis-clients cache && checks+=('import redis')
+uses synced resp redis-clients shop cache && tools+=(redis-server redis-cli)
+uses synced isolation resp redis-clients shop cache && checks+=('import redis')
 uses isolation resp && tools+=(redis-benchmark redis-cli)
 uses own && tools+=(go) checks+=('from bench.peers import own_etcd; own_etcd.built()')
 uses redis-clients && tools+=(go node npm) checks+=('import django, flask_session')
@@ -100,11 +102,15 @@ step isolation isolation --seconds 1 --rounds 7 -- --seconds 0.1 --rounds 1
 step resp resp --seconds 0.6 -- --seconds 0.05 --rounds 1
 step redis-clients redis-clients --pause-ms 400 --timeout-s 10 -- --clients redis-py --failures 1 --down-s 0 --pause-ms 10
 step single single --rounds 3 -- --keys 20 --rounds 1
+step web-calls web-calls --baseline "${BASELINE-}" -- --callers 4 --keys 8 --seconds 0.01 --rounds 1
+step shop shop -- --callers 4 --seconds 1 --faults kill
 step many run "${load[@]}" --workload put-many,get-many --in-flight 1 -- "${short[@]}"
 step failover failover --systems kvnode,etcd --rate 200 --seconds 10 --kill-after 2 --rounds 3 -- --seconds 2 --kill-after 1 --rounds 1
 step sick sick --systems kvnode,etcd -- --only frozen --seconds 0.5
 step scale-out scale-out --seconds 2.5 -- --sizes 6 --seconds 0.3 --rounds 1
 step saturation saturation --seconds 4 --rounds 3 -- --sizes 6 --seconds 0.3 --rounds 1
+step bulk bulk join refill --keys 200000 --rate 200 -- --keys 1000
+step space space -- --megabytes 20
 step scale scale --starts 0 --seconds 1 --rounds 3 -- --keys 1000,50000 --seconds 0.1 --rounds 1
 step regions regions --seconds 3 --rounds 7 -- --keys 100 --seconds 0.1 --rounds 1
 step feed feed --systems kvnode,etcd -- --keys 1000 --seconds 0.1 --rounds 1

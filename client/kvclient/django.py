@@ -23,6 +23,7 @@ from asgiref.sync import sync_to_async  # It comes with Django, whose absence is
 
 from kvclient._api.cache_breaker import CacheBreaker
 from kvclient._api.cache_store import CacheStore
+from kvclient._api.local_cache_store import LocalCacheStore
 from kvclient._calls import validation
 from kvclient._calls.client_settings import parse_seeds
 from kvclient._calls.keyspace_view import DEFAULT_TIMEOUT_S
@@ -36,7 +37,7 @@ __all__ = ["KvnodeCache", "SessionStore"]
 T = TypeVar("T")
 
 _KEYSPACE = "django"
-_OPTIONS = ("keyspace", "password", "ignore_outages")
+_OPTIONS = ("keyspace", "password", "ignore_outages", "local")
 _IGNORING_TIMEOUT_S = 1.0
 """The default timeout of a call whose failure is ignored."""
 _PREFIX = b"django:"
@@ -44,7 +45,7 @@ _PREFIX = b"django:"
 _SESSION_KEY = re.compile(r"(django\.contrib\.sessions\.cache(d_db)?)(.+)", re.DOTALL)
 """The key of a session, which ends in the user's cookie. `cached_db` keeps only a copy here."""
 
-_stores: dict[tuple[str, str, str | None, float], CacheStore] = {}
+_stores: dict[tuple[str, str, str | None, float, bool], CacheStore] = {}
 """The stores of this process. Django creates a backend for each thread or asynchronous request."""
 _breakers: dict[CacheStore, CacheBreaker] = {}
 
@@ -54,11 +55,12 @@ class KvnodeCache(BaseCache):  # type: ignore[misc]
 
     Every method raises a `KVError` if the cluster cannot serve it within the URL's timeout. With
     `ignore_outages`, only `clear` and calls for sessions do so, and all others act as on a miss.
+    With `local`, no call waits for another region, and none is atomic.
 
     Args:
         location: A kvnode URL, or the addresses of some nodes. Defaults to KVNODE_URL.
-        params: The cache's entry in `CACHES`. `OPTIONS` can have `keyspace`, `password` and
-            `ignore_outages`.
+        params: The cache's entry in `CACHES`. `OPTIONS` can have `keyspace`, `password`,
+            `ignore_outages` and `local`.
 
     Raises:
         ImproperlyConfigured: The location or an option is invalid.
@@ -266,12 +268,16 @@ def _is_only_copy(key: Any) -> bool:
     return session is not None and not session[2]
 
 
+def _flag(options: Mapping[str, Any], name: str) -> bool:
+    if not isinstance(is_set := options.get(name, False), bool):
+        raise ImproperlyConfigured(f"{name} must be True or False, got {is_set!r}")
+    return is_set
+
+
 def _shared_breaker(
     location: str | Iterable[str], options: Mapping[str, Any]
 ) -> CacheBreaker | None:
-    if not isinstance(is_wanted := options.get("ignore_outages", False), bool):
-        raise ImproperlyConfigured(f"ignore_outages must be True or False, got {is_wanted!r}")
-    if not is_wanted:
+    if not _flag(options, "ignore_outages"):
         return None
     store = _shared_store(location, options, _IGNORING_TIMEOUT_S)
     return _breakers.get(store) or _breakers.setdefault(store, CacheBreaker(store, _PREFIX))
@@ -295,7 +301,9 @@ def _shared_store(
     except InvalidRequest as error:
         raise ImproperlyConfigured(f"invalid settings for KvnodeCache: {error}") from None
     settings = (text or from_environment() or "", keyspace, options.get("password"), timeout_s)
-    return _stores.get(settings) or _stores.setdefault(settings, CacheStore(*settings))
+    is_local = _flag(options, "local")
+    identity, store_class = (*settings, is_local), LocalCacheStore if is_local else CacheStore
+    return _stores.get(identity) or _stores.setdefault(identity, store_class(*settings))
 
 
 def _encode(value: Any) -> bytes:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from inspect import isawaitable
 from typing import Any, ClassVar, Literal, TypeVar
 
 from kvproto.formats.reasons import Reason
@@ -87,7 +88,10 @@ class InvalidRequest(KVError):
 
 
 class WrongType(InvalidRequest):
-    """The key has another type than the call needs, as when `get` finds a hash."""
+    """The key has another type than the call needs, as when `get` finds a hash.
+
+    Use the calls for that type, such as those of `db.hash(key)`.
+    """
 
 
 class UnknownKeyspace(KVError):
@@ -136,16 +140,18 @@ MAY_HAVE_APPLIED = "the write may have been applied: "
 class Uncertain(KVError):
     """A write was not acknowledged in time. It may have been applied, or may be applied later.
 
-    You can repeat a put, a delete, a `touch` and `next_number`, which then skips a number. A
-    repeated put or delete is a new write, and can replace another client's later value. Do not
-    repeat `incr`, `decr`, or a push, pop or increment of a typed key, which could apply twice.
-    Repeat an `update` only if its change is harmless when made twice. After `put_if`, `delete_if`
-    or `claim`, call `resolve` instead, which finds out what happened.
+    Call `resolve` to complete the write. A repeated call would be a new write: a put or a delete
+    could replace another client's later value, and an increment or a pop could apply twice.
+
+    Writes to typed keys can be resolved too, except for pushes, `move`, a set's `pop`, `pop_min`,
+    `pop_max`, a list's `remove`, `trim` and assignment, and scripts. Those are applied at most
+    once, so read the key to find out. Repeat a collection's `delete_range`, and a change of the
+    cluster, its keyspaces or its users.
 
     Attributes:
         entry: The entry that an uncertain `claim` may have removed. None after other calls.
-        resolver: The function behind `resolve`, which takes the timeout. It is None after a plain
-            write, and in a copied or unpickled error.
+        resolver: The function behind `resolve`, which takes the timeout. It is None after a call
+            that cannot be resolved, and in a copied or unpickled error.
     """
 
     default_outcome = "uncertain"
@@ -155,11 +161,14 @@ class Uncertain(KVError):
     resolver: Callable[[float | None], Any] | None = None
 
     def resolve(self, *, timeout: float | None = None) -> Any:
-        """Ask again for the outcome of a conditional write. With an AsyncClient, await the result.
+        """Complete the write, and return its result. With an AsyncClient, use `aresolve`.
 
-        The request has the identity of the original one, so the write takes effect at most once. If
-        it has not taken effect yet and its condition holds, it does so now. Resolve soon: a key
-        remembers the outcomes of its last 256 conditional writes, for a minute.
+        The request has the identity of the original one, so the write takes effect at most once,
+        and counts as older than the writes that began after it. A conditional write that has not
+        taken effect yet does so only if its condition holds now. You can call this repeatedly.
+
+        Resolve soon. A key remembers the outcomes of its last 256 conditional writes, for a minute.
+        Any other write can be resolved for half of `max_skew_ms`, which is 30 seconds by default.
 
         Args:
             timeout: Seconds for this call, including retries. Defaults to the client's timeout.
@@ -168,18 +177,37 @@ class Uncertain(KVError):
             What the original call would have returned.
 
         Raises:
-            ConditionFailed: The write was not applied, and never will be.
-            Uncertain: The outcome is still unknown. That is always so for a plain write, whose
-                outcome the nodes do not record, and for a copied or unpickled error.
+            ConditionFailed: The conditional write was not applied, and never will be.
+            Uncertain: The outcome is still unknown. If the `reason` is `too_late_to_resolve`,
+                nothing was sent, and further calls cannot succeed. Neither can they for a copied or
+                unpickled error.
         """
         if self.resolver is None:
             error = Uncertain(
-                f"{self} (only the original error of a conditional write can be resolved)",
+                f"{self} (this call cannot be resolved, or this is a copy of its error)",
                 replies=self.replies,
             )
             error.retry_safe, error.entry = self.retry_safe, self.entry
             raise error
         return self.resolver(timeout)
+
+    async def aresolve(self, *, timeout: float | None = None) -> Any:  # noqa: ASYNC109
+        """Do as `resolve`, for an AsyncClient.
+
+        `await error.resolve()` does the same, but hides a missing `await` from type checkers.
+
+        Args:
+            timeout: Seconds for this call, including retries. Defaults to the client's timeout.
+
+        Returns:
+            What the original call would have returned.
+
+        Raises:
+            ConditionFailed: The conditional write was not applied, and never will be.
+            Uncertain: The outcome is still unknown.
+        """
+        result = self.resolve(timeout=timeout)
+        return await result if isawaitable(result) else result
 
     def __reduce__(self) -> tuple[Any, ...]:
         # The resolver refers to the client, which cannot leave its process.
@@ -191,6 +219,22 @@ def unrepeatable(error: Uncertain) -> Uncertain:
     """Mark and return the error of a call that could take effect twice if it were repeated."""
     error.retry_safe = False
     return error
+
+
+def too_late_to_resolve(age_ms: int, max_skew_ms: int) -> Uncertain | None:
+    """Return the error of `resolve` if a write is too old to be sent again, or else None.
+
+    Nodes keep a tombstone for at least `max_skew_ms`. An older write could undo a later delete, so
+    the limit is half of that, which leaves the other half for clock errors and the request itself.
+    """
+    if age_ms <= max_skew_ms // 2:
+        return None
+    error = Uncertain(
+        f"it is too late to resolve this write, which began {age_ms / 1000:,.1f} s ago (the limit "
+        f"is {max_skew_ms / 2000:,.1f} s); nothing was sent, so read the key to find out what it "
+        "holds"
+    )
+    return with_reason(error, Reason.TOO_LATE_TO_RESOLVE)
 
 
 class ConditionFailed(KVError):
@@ -265,7 +309,11 @@ class StorageFull(KVError):
 
 
 class CorruptData(KVError):
-    """The replicas that were read hold damaged data, which was not returned."""
+    """The replicas that were read hold damaged data, which was not returned.
+
+    If damage may have destroyed the key on all replicas, this lasts until an operator runs
+    `kvnode restore --missing` or `kvnode recover`.
+    """
 
     default_retry_safe = True
 

@@ -5,7 +5,8 @@
     fields_of(users.get("prefs:ada", merge=merge_maps))  # {"theme": "dark"}
 
 A map is stored as a JSON object with the last change of each field: `[time, value]`, or `[time]`
-after a removal. The time is in seconds since 1970. A set is a map whose values are all `true`.
+after a removal. The time is any number, and these functions write the seconds since 1970. A set is
+a map whose values are all `true`.
 
 Changes of different fields never affect each other. A change of a field replaces the change that
 its update has read, whatever the clocks say. Of two concurrent changes of one field, the one that
@@ -40,8 +41,6 @@ __all__ = [
 
 State: TypeAlias = dict[str, list[Any]]
 """A map or a set as it is stored."""
-_EARLIEST, _LATEST = 1e8, 1e12
-"""The range of an entry's time, from 1973 on. Other numbers reveal a plain document."""
 
 
 def merge_maps(siblings: Iterable[State]) -> State:
@@ -175,7 +174,7 @@ def _change(contents: Mapping[str, list[Any]]) -> Callable[[State | None], State
     names = [*map(_name, contents)]
 
     def change(stored: State | None) -> State:
-        changed, now = dict(_checked(stored)), max(_EARLIEST, round(float(time.time()), 6))
+        changed, now = dict(_checked(stored)), round(float(time.time()), 6)
         for name in names:
             after = math.nextafter(changed[name][0], math.inf) if name in changed else now
             changed[name] = [max(now, after), *contents[name]]
@@ -217,4 +216,4 @@ def _checked(stored: object) -> State:
 def _is_entry(entry: object) -> bool:
     if type(entry) is not list or not 1 <= len(entry) <= 2:
         return False
-    return type(entry[0]) is float and _EARLIEST <= entry[0] < _LATEST
+    return type(entry[0]) in (float, int) and abs(entry[0]) < math.inf

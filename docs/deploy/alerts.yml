@@ -3,13 +3,14 @@
 groups:
   - name: kvnode
     rules:
+      # A node that its supervisor keeps restarting is never down for two minutes in a row.
       - alert: KvnodeDown
-        expr: up{job="kvnode"} == 0
+        expr: up{job="kvnode"} == 0 or changes(process_start_time_seconds{job="kvnode"}[15m]) >= 3
         for: 2m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} is down"
-          action: Restart the node. If its disk is lost, start it with an empty data directory (docs/operate/disk-failures.md).
+          summary: "{{ $labels.instance }} is down, or keeps restarting"
+          action: Read the end of its log, and restart the node. If its disk is lost, start it with an empty data directory (docs/operate/disk-failures.md).
 
       # Nodes that are down report no failed requests, so KvnodeFails cannot notice a dead cluster.
       - alert: KvnodeNoMajority
@@ -28,9 +29,25 @@ groups:
           summary: "{{ $labels.instance }} is running but rejects requests"
           action: GET /ready on the node's HTTP port returns the reason.
 
+      # In a network partition, every node can be up and accept requests that it cannot serve.
+      - alert: KvnodeCutOff
+        expr: kvnode_available == 0 and kvnode_up == 1
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach a quorum for most keys"
+          action: GET /available on the node's HTTP port names the nodes that it cannot reach. Start them, or repair the network.
+
+      - alert: KvnodeLostData
+        expr: kvnode_ailment{kind="lost_data"} == 1
+        labels: {severity: page}
+        annotations:
+          summary: Disk damage has destroyed keys on all their replicas
+          action: Run `kvnode status`, which names the keyspaces and the ways to end the loss.
+
       # An ailment that comes and goes also counts, if it is present for half of the time.
       - alert: KvnodeSick
-        expr: avg_over_time(kvnode_ailment{kind!="catching_up"}[10m]) >= 0.5
+        expr: avg_over_time(kvnode_ailment{kind!~"catching_up|lost_data"}[10m]) >= 0.5
         for: 2m
         labels: {severity: ticket}
         annotations:
@@ -121,8 +138,13 @@ groups:
           summary: "{{ $labels.instance }} keeps tombstones for an unreachable region, and is full in {{ $value | humanize }} days"
           action: Bring the region back, or enlarge the disk. docs/operate/regions.md covers a region that is permanently lost.
 
+      # increase() misses what a process has counted before its first scrape.
       - alert: KvnodeLosesMessages
-        expr: increase(kvnode_redis_messages_dropped_total[15m]) > 0 or increase(kvnode_redis_slow_subscribers_total[15m]) > 0
+        expr: |
+          increase(kvnode_redis_messages_dropped_total[15m]) > 0
+            or increase(kvnode_redis_slow_subscribers_total[15m]) > 0
+            or (kvnode_redis_messages_dropped_total > 0 or kvnode_redis_slow_subscribers_total > 0)
+              and time() - process_start_time_seconds < 900
         labels: {severity: ticket}
         annotations:
           summary: "Redis subscribers have missed messages, because {{ $labels.instance }} could not send them fast enough"
@@ -157,9 +179,14 @@ groups:
           summary: "The background job {{ $labels.task }} on {{ $labels.instance }} has failed {{ $value }} times in a row"
           action: The node keeps serving and retries the job. Report the traceback after `background_job_failed` in its log.
 
+      # The time of the last alarm also shows one from before the first scrape. The comparison with the last day finds one after
+      # which the node was down for long. Nodes before 0.7.0 have only a count that each restart resets.
       - alert: KvnodeAlarm
-        expr: increase(kvnode_alarms_total[15m]) > 0
+        expr: |
+          time() - max_over_time(kvnode_last_alarm_timestamp_seconds[15m]) < 900
+            or kvnode_alarms_total > last_over_time(kvnode_alarms_total[1d] offset 15m)
+            or increase(kvnode_alarms_total[15m]) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} has logged an alarm"
-          action: Look for lines with `alarm` in its log.
+          summary: "{{ $labels.instance }} has logged an alarm, or has crashed"
+          action: Look for lines with `alarm` or `crashed` in its log.

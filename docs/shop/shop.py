@@ -85,6 +85,12 @@ async def price_of(item: str) -> Decimal:
 @app.put("/orders/{order_id}")
 async def check_out(customer: Customer, order_id: UUID, postcode: str) -> Order:
     """Order the cart. Repeating the request finishes an attempt that has failed halfway."""
+    async with db.lock(f"checkout:{customer}", ttl=10):  # or two tabs could order the same cart
+        return await place_order(customer, order_id, postcode)
+
+
+async def place_order(customer: str, order_id: UUID, postcode: str) -> Order:
+    """Store the order, index it, and take its items out of the cart."""
     key = f"order:{customer}:{order_id}"
     if latest := await orders.get_latest(key):
         order = latest.value

@@ -21,23 +21,42 @@ def send(shared_kvcluster):
 
 
 def test_a_cart_is_filled_whichever_call_fails(shared_kvcluster, send):
-    for fault in shared_kvcluster.each_fault():
+    def fill():
+        send("POST", "/login/ada")
+        send("PUT", "/cart/figs", count=2)
+
+    for fault in shared_kvcluster.each_fault(crashes=True, races=True):
         with fault:
-            send("POST", "/login/ada")
-            send("PUT", "/cart/figs", count=2)
+            fill()
+        if fault.outcome == "crashed":
+            fill()
         assert send("GET", "/cart") == {"figs": 2}
 
 
 def test_a_checkout_orders_once_whichever_call_fails(shared_kvcluster, send):
-    for fault in shared_kvcluster.each_fault():
+    for fault in shared_kvcluster.each_fault(crashes=True, races=True):
         send("POST", "/login/ada")
         send("PUT", "/cart/figs", count=2)
+        path = f"/orders/{uuid.uuid4()}"
         with fault:
-            order = send("PUT", f"/orders/{uuid.uuid4()}", postcode="N1")
+            order = send("PUT", path, postcode="N1")
+        if fault.outcome == "crashed":
+            shared_kvcluster.advance(60)  # the locks expire
+            order = send("PUT", path, postcode="N1")
         assert (order["items"], order["total"]) == ({"figs": 2}, "2.00")
         assert (send("GET", "/orders"), send("GET", "/cart")) == ([order], {})
         send("POST", "/login/staff")
         assert send("GET", "/orders", postcode="N1") == [order]
+
+
+def test_two_tabs_order_a_cart_once(shared_kvcluster, send):
+    for fault in shared_kvcluster.each_fault(races=True):
+        send("POST", "/login/ada")
+        send("PUT", "/cart/figs", count=2)
+        with fault, ThreadPoolExecutor(2) as tabs:
+            for _ in range(2):
+                tabs.submit(send, "PUT", f"/orders/{uuid.uuid4()}", postcode="N1")
+        assert len(send("GET", "/orders")) == 1
 
 
 def test_a_session_ends_an_hour_after_its_last_use(shared_kvcluster, send):

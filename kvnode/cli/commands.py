@@ -48,7 +48,7 @@ GROUPS: dict[str, tuple[str, ...]] = {
     "Manage regions": ("region add", "region remove", "region cut", "region heal", "region delay"),
     "Monitor and repair": (
         "status", "ring", "hints", "wait-converged", "repair", "conflicts", "why-not-reaped",
-        "inspect",
+        "inspect", "compact",
     ),
     "Secure a cluster": ("certs", "user list", "user add", "user alter", "user remove"),
     "Inject faults on this machine": (

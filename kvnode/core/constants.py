@@ -335,3 +335,8 @@ RUNS_MAX = 65_536
 """The maximum number of chunks into which anti-entropy divides one collection for hashing. If a
 collection has more than about 130 million records, the last chunk holds all the rest.
 """
+
+LOSS_ADVICE = (
+    "Restore the keys with `kvnode restore DIR --missing`, or accept the loss with `kvnode recover`"
+)
+"""What failed reads and the status say about keys that all replicas have lost."""

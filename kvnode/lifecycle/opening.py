@@ -3,20 +3,18 @@
 Invariants:
 - A damaged store is rebuilt into a new directory (kvnode.storage.rebuild) before anything is served
   from it.
-- A rebuilt store is unproven, which means that it may be missing acknowledged writes. So is a store
-  whose files changed after its clean stop.
+- A store is unproven wherever it may have lost acknowledged writes. That is everywhere if its log
+  or its metadata has lost something, and otherwise only in the partitions of the unreadable keys.
 
 See docs/operate/disk-failures.md.
 """
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import resource
 import shutil
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -36,26 +34,25 @@ from kvnode.runtime.peers.incarnations import place_of
 from kvnode.runtime.peers.known_peers import KnownPeers
 from kvnode.runtime.settings.config import ClusterConfig, initial_topology
 from kvnode.storage.compaction_policy import disk_bytes
-from kvnode.storage.damage import add_damage
+from kvnode.storage.damage import add_loss
 from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.engine import RocksEngine, open_engine
+from kvnode.storage.log_repair import repair_logs
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.port import StorageDamaged
 from kvnode.storage.rebuild import (
     finish_rebuild,
-    forget_old,
-    forget_rebuilds,
     is_rebuilt,
-    old_store,
+    narrow_damage,
     rebuild,
 )
 from kvnode.storage.rocks import Tuning
+from kvnode.storage.wal_format import LOGS
 from kvnode.storage.wal_tail import tail_of
 
 log = logging.getLogger(__name__)
 
 OPENS = "the node is opening its store"
-_OLD_KEPT_S = 86_400
 
 Report = Callable[[str], None]
 """Receives a description of the current startup step."""
@@ -87,7 +84,7 @@ def open_node(
     `report` is called before each step that may take long.
 
     Raises:
-        StorageDamaged: The store is unreadable even after a rebuild.
+        StorageDamaged: The store is unreadable even after several rebuilds.
         StorageFull: There is not enough disk space for a rebuild.
         StorageError: The store cannot be opened now.
         DataDirectoryError: The directory was used with the other kind of store.
@@ -102,7 +99,12 @@ def open_node(
     disk = disk_bytes(folder.store_path.parent)
     tuning = Tuning(block_cache=config.limits.block_cache_bytes).fit(disk)
     tuning = tuning.for_file_limit(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
-    prepare_store(folder, tuning, report)
+    rebuild_store = partial(_rebuild_store, folder, tuning, report, has_peers=len(config.nodes) > 1)
+    _check_files(folder)
+    if (why := folder.rebuild_reason()) and is_rebuilt(folder.store_path, why):
+        folder.rebuild_done()  # The rebuild finished just before a crash.
+    elif why:
+        rebuild_store(why)
 
     def begin() -> OpenedStore:
         engine = open_engine(
@@ -116,18 +118,20 @@ def open_node(
             engine.close(clean=False)
             raise
 
-    try:
-        return begin()
-    except StorageDamaged as exc:
-        rebuild_store(folder, tuning, str(exc), report)
-        return begin()
+    while True:  # The number of consecutive rebuilds is limited.
+        try:
+            return begin()
+        except StorageDamaged as exc:
+            rebuild_store(str(exc))
 
 
-def prepare_store(folder: DataDirectory, tuning: Tuning, report: Report) -> None:
-    """Check the store's files before opening it, and run or finish any pending rebuild."""
+def _check_files(folder: DataDirectory) -> None:
+    """Check the store's files before opening it, and record the damage that RocksDB would miss."""
     store = folder.store_path
     finish_rebuild(store)
-    torn, missing = tail_of(store)
+    (torn, missing), changed = tail_of(store), folder.changed_files()
+    if (missing or changed or folder.lost_store()) and repair_logs(store):
+        (torn, missing), changed = tail_of(store), folder.changed_files()
     if torn is not None:
         # The incomplete last write was never acknowledged, so dropping it needs no repair.
         log.warning(
@@ -136,58 +140,33 @@ def prepare_store(folder: DataDirectory, tuning: Tuning, report: Report) -> None
             torn.log,
             torn.dropped,
         )
+    if any(store.glob("*.sst")) and not any(store.glob(LOGS)):  # RocksDB always keeps one.
+        missing = "the write-ahead log is missing"
+        log.error("alarm store_changed what=%s; this node may be missing writes", missing)
     if missing:
-        # Record the gap now, because RocksDB will open the store without reporting it.
-        add_damage(store, missing)
-    if wrong := folder.check_seal() or folder.lost_store():
-        log.error(
-            "alarm store_changed what=%s; this node may be missing writes, and does not count in "
-            "reads until it has caught up with the other replicas",
-            wrong,
-        )
-        store.mkdir(exist_ok=True)
-        add_damage(store, wrong)
+        add_loss(store, missing)
+    wrong = f"files changed since the clean stop: {', '.join(changed)}" if changed else ""
+    if wrong := wrong or folder.lost_store():
+        log.error("alarm store_changed what=%s; this node may be missing writes", wrong)
+        if changed and all(name.endswith((".sst", ".blob")) for name in changed):
+            folder.request_rebuild(wrong)  # The manifest shows which keys those files held.
+        else:
+            store.mkdir(exist_ok=True)
+            add_loss(store, wrong)
     folder.break_seal()  # Discard the clean-stop fingerprints only after any mismatch is recorded.
-    if (why := folder.rebuild_reason()) and is_rebuilt(store, why):
-        # The rebuild finished before a crash. Repeating it would discard the old store.
-        folder.rebuild_done()
-    elif why:
-        rebuild_store(folder, tuning, why, report)
 
 
-def may_forget_old(node: Node) -> bool:
-    """Return whether the damaged store from the last rebuild may be deleted.
-
-    That requires that this node has caught up with the other replicas. If any keyspace has only one
-    replica, the damaged store may hold the only copy of some keys.
-    """
-    return node.replica.is_proven and all(
-        min(keyspace.n, len(node.topology.members)) > 1 for keyspace in node.topology.keyspaces
-    )
-
-
-async def clean_up_after_rebuild(store: Path) -> None:
-    """Clean up after a store rebuild, once the node has caught up with the other replicas.
-
-    This clears the rebuild history at once. It deletes the damaged store, which is as large as the
-    new one, a day later unless a restart does so first. The delay matters if all replicas were
-    rebuilt at the same time: the old store may then hold the only copy of data that none could
-    read.
-    """
-    with suppress(OSError):
-        await asyncio.to_thread(forget_rebuilds, store)
-        await asyncio.sleep(_OLD_KEPT_S)
-        await asyncio.to_thread(forget_old, store)
-
-
-def rebuild_store(folder: DataDirectory, tuning: Tuning, why: str, report: Report) -> None:
+def _rebuild_store(
+    folder: DataDirectory, tuning: Tuning, report: Report, why: str, *, has_peers: bool
+) -> None:
     """Rebuild the store into a new directory. The result may lack writes until it is repaired."""
     report("the node's store was damaged and is being rebuilt")
     log.error("alarm store_rebuilds why=%s", " ".join(why.split()))
     with SIGNALS.ending_at_once():
-        salvage = rebuild(folder.store_path, why, tuning=tuning)
+        salvage = rebuild(folder.store_path, why, tuning=tuning, has_peers=has_peers)
     folder.rebuild_done()
-    log.warning("store_rebuilt what=%s old=%s", salvage, old_store(folder.store_path))
+    narrow_damage(folder.store_path, salvage)
+    log.warning("store_rebuilt what=%s", salvage)
     report(OPENS)
 
 
@@ -226,6 +205,4 @@ def _start_node(
     else:
         engine.end_start(config.limits.min_free_bytes)
     folder.note_begun()
-    if may_forget_old(begun.node):
-        forget_old(folder.store_path)
     return OpenedStore(begun.node, begun.identity, begun.peers, engine)

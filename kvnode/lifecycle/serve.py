@@ -138,12 +138,16 @@ def _serve(
     import uvloop  # noqa: PLC0415  # noqa: PLC0415
 
     from kvnode.core.replica.dots import new_actor  # noqa: PLC0415
+    from kvnode.runtime.admin.alarms import AlarmCounter  # noqa: PLC0415
     from kvnode.runtime.admin.http import HttpServer  # noqa: PLC0415
     from kvnode.runtime.admin.readiness import Readiness  # noqa: PLC0415
 
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
     _open_more_files()
     site = HttpServer(listen, Readiness(), gate=gate)
+    alarms = AlarmCounter(folder.path)
+    logging.getLogger().addHandler(alarms)
+    site.registry.register(alarms)
     start_notifier(site.readiness)
     SIGNALS.end = end_later  # from here on, the store must be closed cleanly
     from kvnode.lifecycle.server import Server  # noqa: PLC0415 (slow)

@@ -27,16 +27,17 @@ from kvnode.core.messages.events import (
 from kvnode.core.messages.feed import ChangesResult
 from kvnode.core.messages.scans import ListResult
 from kvnode.lifecycle.cluster_key import ClusterKey
+from kvnode.lifecycle.damaged_files import remove_when_unneeded
 from kvnode.lifecycle.faults import Faults
 from kvnode.lifecycle.grpc_server import SERVICES, make_server
 from kvnode.lifecycle.opening import (
     OPENS,
     OpenedStore,
-    clean_up_after_rebuild,
-    may_forget_old,
     open_node,
 )
+from kvnode.lifecycle.read_times import load_read_times, save_read_times
 from kvnode.lifecycle.routes import follow_routes
+from kvnode.lifecycle.scrub_checkpoint import ScrubCheckpoint
 from kvnode.lifecycle.termination import end_if_removed, wait_for_disk, watch_for_the_end
 from kvnode.lifecycle.warm_start import WarmStart
 from kvnode.redis.cluster.keyspaces import KeyspaceChanges
@@ -51,7 +52,9 @@ from kvnode.runtime.admin.health import Health
 from kvnode.runtime.admin.http import HttpServer
 from kvnode.runtime.admin.keyspace_usage import KeyspaceMetrics
 from kvnode.runtime.admin.metrics import Timings, node_metrics
+from kvnode.runtime.admin.quorum_reach import QuorumReach
 from kvnode.runtime.admin.regions import RegionReport
+from kvnode.runtime.admin.scrubbing import scrub_metrics
 from kvnode.runtime.admin.service import ClusterService
 from kvnode.runtime.admin.web_ui.service import PageService
 from kvnode.runtime.clients.forwarding import Forwarder
@@ -60,7 +63,7 @@ from kvnode.runtime.clients.rights.permits import AuthorizingValidator
 from kvnode.runtime.clients.service import SERVICE as CLIENTS
 from kvnode.runtime.clients.service import ClientService
 from kvnode.runtime.clients.validation import Validator
-from kvnode.runtime.clock import watch_for_jumps
+from kvnode.runtime.clock import wall_ms, watch_for_jumps
 from kvnode.runtime.disk.readers import BRIEF_WAIT_S
 from kvnode.runtime.grpc_wire import QUIET_MS
 from kvnode.runtime.listener import Listener
@@ -131,9 +134,9 @@ class Server:
         self._partial_messages = PartialMessages(limits.clients_bytes)
         self._listen = listen
         self._overrides = dict(overrides)
+        self._is_listening = False
         self._watchdog = Watchdog(self._on_away, away_s=limits.silence_ms / 1_000)
-        # Each job failure was logged as an alarm just before the process restarted itself.
-        self._alarms = sum(failure.failures for failure in node.jobs.failures.values())
+        self._quorum_reach = QuorumReach(node)
         self._site = site
         self.readiness = site.readiness
         self._validator = (Validator if site.gate is None else AuthorizingValidator)(
@@ -234,6 +237,9 @@ class Server:
             self._disk, notify, on_failure, periodic_s=self._limits.periodic_sync_ms / 1_000
         )
         self._warm_start = WarmStart(self._folder.path, self._engine, on_crash=on_failure)
+        load_read_times(self._folder.path, self.node.evictor.recency, wall_ms())
+        scrub = self.node.background.scrub
+        self._checkpoint = None if memory is not None else ScrubCheckpoint(self._folder.path, scrub)
         self._exporter = exporter_for(self._identity.id)
         self._pump = pump = Pump(
             self.node,
@@ -302,6 +308,7 @@ class Server:
             why_isolated=lambda: self.local.installer.why_isolated,
             request_topology=self._links.beat,
             check_pause=self._watchdog.check,
+            count_pauses=self._watchdog.count_pauses,
             serve_commands=lambda stream: self._redis.grpc.serve(stream),  # noqa: PLW0108
             forwarder=Forwarder(
                 CLIENTS,
@@ -329,6 +336,7 @@ class Server:
             neighbours=LinkedNeighbours(self._links.calls_to),
             partial_messages=self._partial_messages,
             check_pause=self._watchdog.check,
+            has_just_resumed=self._watchdog.has_just_resumed,
             web_port=self._site.port,
             latencies=self._clients.latencies,
             begin_trace=None if self._exporter is None else self._exporter.begin_trace,
@@ -395,6 +403,7 @@ class Server:
         await self._start_listening(server)
         self._is_listening = True
         self._follow()
+        self._pump.wake()  # Without peers or clients, no event would start the background jobs.
         log.info(
             "serving node=%s address=%s incarnation=%016x start=%d",
             self.local.id, self._listen, self._identity.incarnation, self._identity.start_number,
@@ -406,6 +415,9 @@ class Server:
             watches = (self._poll(health), diagnosis.run(self._ticker), watch(self._gate))
             chores = [tasks.create_task(each) for each in (*work, *watches)]
             await self._finish_starting(stop)
+            # The peers have by now revealed whether the store is an outdated copy.
+            parts = self._folder.store_path, self.node, self._engine, self._ticker
+            chores.append(tasks.create_task(remove_when_unneeded(*parts)))
             chores.append(tasks.create_task(self._log_once_serving()))
             await stop.wait()
             deadline = time.monotonic() + self._limits.drain_ms / 1_000
@@ -420,6 +432,7 @@ class Server:
         """Run the frequent checks on every tick, until cancelled."""
         while True:
             self._poll_rejoin()
+            self.readiness.why_cut_off = self._quorum_reach.poll()
             await health.poll()
             await self._ticker.sleep(0)
             self._redis.poll()
@@ -470,7 +483,10 @@ class Server:
             unauthenticated=self._site.unauthenticated,
             partial_messages=self._partial_messages,
             web_port=self._site.port,
+            check_pause=self._watchdog.check,
+            has_just_resumed=self._watchdog.has_just_resumed,
         )
+        self._is_listening = True
         try:
             await server.start()
             await self._listener.open(self._listen)
@@ -503,7 +519,10 @@ class Server:
         def end_disk_threads() -> None:
             self._pump.cold_reads.readers.close()
             self._warm_start.close()
+            if self._checkpoint is not None:
+                self._checkpoint.close()
             self._committer.close()
+            save_read_times(self._folder.path, self.node.evictor.recency)
 
         self._pump.stop()
         why = self._pump.why_stalled or "the disk does not respond"
@@ -549,6 +568,7 @@ class Server:
         if self._limits.memory_store_bytes:
             await self._refill(stop)
         self.readiness.why_rejoining = self.node.rejoin.poll()
+        self.readiness.why_cut_off = self._quorum_reach.poll()
         self.readiness.open()
         if why := self.local.installer.why_isolated:
             log.warning("not_ready why=%s", why)
@@ -575,7 +595,7 @@ class Server:
             log.warning("setting_ignored note=cluster.toml: %s", setting.warning())
 
     async def _refill(self, stop: asyncio.Event) -> None:
-        """Wait until a node in memory has its data back, so that the next node may restart."""
+        """Wait until a node in memory has its data back."""
         while not stop.is_set():
             is_expelled = self.node.number in self.node.topology.expelled
             doing = self.node.rejoin.missing_data()
@@ -591,9 +611,10 @@ class Server:
         log.info("stopping in_flight=%d", self.node.coordinator.in_flight)
         await health.poll()
         self._clients.feeds.end_waits()
+        drain_s = self._limits.drain_ms / 1_000
+        await self._redis.see_off(drain_s / 5)
         # A Redis command makes several requests in turn, and a gRPC call may still be arriving, so
         # both need a node that still takes requests.
-        drain_s = self._limits.drain_ms / 1_000
         await asyncio.gather(self._redis.drain(drain_s / 4), self._listener.send_away(drain_s / 2))
         self._clients.drain()
         self._inbound.drain()
@@ -612,7 +633,9 @@ class Server:
             1_000 * seconds,
         )
         self._clients.end_streams()
-        self._redis.end_connections()
+        self._redis.on_resumed()
+        if self._is_listening:
+            self._listener.end_relays()
         self._inbound.end_streams()
 
     def _turn_away(self) -> None:
@@ -641,20 +664,13 @@ class Server:
             "Typed keys that wait for the removal of deleted members, or for a consistency check.",
             len(self.node.background.record_cleanup.typed),
         )
-        alarms = self._alarms + (0 if self._gate is None else self._gate.certificates.alarms)
-        yield (
-            "counter",
-            "alarms",
-            ("Alarms logged, each of which needs an operator's attention."),
-            alarms,
-        )
+        yield from scrub_metrics(self.node.background.scrub)
         yield from self._cluster.metrics()
         yield from self._listener.metrics()
         if self._gate is not None:
             yield from self._gate.metrics()
 
     def _on_alarm(self, text: str) -> None:
-        self._alarms += 1
         log.error("alarm %s", text)
 
     def _on_decided(self, topology: bytes) -> None:
@@ -677,5 +693,3 @@ class Server:
         if self.node.replica.is_proven:
             log.info("partitions_proven")
             self._poll_rejoin()
-        if may_forget_old(self.node):
-            self._chore = asyncio.create_task(clean_up_after_rebuild(self._folder.store_path))

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field, replace
 
 from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.base.log_shares import Share, log_shares
-from kvnode.core.jobs.integrity.rollback import UNCHECKED
+from kvnode.core.jobs.integrity.rollback import ONLY_UNPROVEN, UNCHECKED
 from kvnode.core.jobs.rebalance.rebalancer import DiskUsage
 from kvnode.core.keys import Partition
 from kvnode.core.membership.paxos.acceptor import BALLOT, VOTER, Acceptor
@@ -36,6 +36,7 @@ from kvnode.core.replica.hints import Hints
 from kvnode.core.replica.journal_format import STATE, STATE_END
 from kvnode.core.replica.journal_origin import ORIGIN, JournalOrigin
 from kvnode.core.replica.live_bytes import TOTALS, TOTALS_END
+from kvnode.core.replica.lost_ranges import LOST, LOST_END, UNREADABLE, decode_spans
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.paxos_marks import PaxosMarks, marks_key
 from kvnode.core.replica.record_count import RECORDS
@@ -157,8 +158,9 @@ def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tupl
         raise ServeError(encode_message(Carrier.STDERR, text, Reason.NODE_REMOVED))
     trees, limits = trees_of(topology), start.limits
     are_whole = trees.load(scan_all(engine, Family.TREES)) and not engine.damage
-    counted = engine.multi_get(Family.META, [RECORDS])[0] if are_whole else None
-    counted = None if isinstance(counted, ReadFailure) else counted
+    counted, unreadable = engine.multi_get(Family.META, [RECORDS, UNREADABLE])
+    if not are_whole or unreadable or isinstance(counted, ReadFailure):
+        counted = None
     trees.recount(counted, estimate=engine.approximate_count())
     shares = log_shares(limits, start.disk_bytes)
     peer_levels = PeerLevels(member.number)
@@ -248,13 +250,26 @@ def _mark_unproven(
     node: Node, engine: Engine, mark: bytes | None, *, are_trees_whole: bool
 ) -> None:
     """Mark the partitions and Merkle trees that cannot be trusted, and sync that before serving."""
-    replica = node.replica
+    replica, batch = node.replica, WriteBatch()
+    replica.proofs.lost.load(scan_all(engine, Family.META, LOST, LOST_END))
+    unchecked, unreadable = _required(engine, "the record of damage", [UNCHECKED, UNREADABLE])
     if mark == b"":
         replica.mark_unproven(Partition(each) for each in range(node.topology.partitions))
     else:
         replica.proofs.load(mark)
-    if engine.multi_get(Family.META, [UNCHECKED])[0] is not None:
+    damage = replica.proofs.lost.after_damage(decode_spans(unreadable)) if unreadable else {}
+    if damage:
+        # Older records may show in place of the lost ones.
+        unchecked = ONLY_UNPROVEN if unchecked is None else unchecked
+        batch.put(Family.META, UNCHECKED, unchecked)
+        batch.delete(Family.META, UNREADABLE)
+        replica.mark_unproven(damage, damage)
+        for partition in damage:
+            replica.trees.mark_unknown(partition)
+    if unchecked == b"":
         node.background.rollback_check.begin()
+    elif unchecked:
+        node.background.rollback_check.begin((*replica.proofs.unproven, *damage))
     # Check the trees too, because damage can destroy records and leave their trees.
     if not are_trees_whole and (_has(engine, Family.RECORDS) or _has(engine, Family.TREES)):
         for each in range(node.topology.partitions):
@@ -266,7 +281,6 @@ def _mark_unproven(
             "caught up",
             len(replica.proofs.unproven),
         )
-    batch = WriteBatch()
     replica.save(batch)
     engine.write(batch)
     engine.flush()

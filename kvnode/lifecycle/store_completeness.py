@@ -23,10 +23,12 @@ from pathlib import Path
 from typing import Protocol
 
 from kvnode.core.base.batch import Family, WriteBatch
+from kvnode.core.base.spans import EVERYTHING
 from kvnode.core.jobs.integrity.rollback import UNCHECKED
+from kvnode.core.replica.lost_ranges import UNREADABLE, encode_spans
 from kvnode.core.replica.proofs import UNPROVEN, mark_all_unproven
 from kvnode.core.ring.topology import Durability, Keyspace, Topology
-from kvnode.storage.damage import add_damage
+from kvnode.storage.damage import add_damage, described, has_loss
 from kvnode.storage.port import Engine, ReadFailure, scan_all
 
 log = logging.getLogger(__name__)
@@ -92,12 +94,14 @@ def judge(engine: Engine, marker: Marker, topology: Topology, *, boot: bytes) ->
         mark_all_unproven(batch)
     if engine.damage:
         batch.put(Family.META, UNCHECKED, b"")
+        if has_loss(engine.damage):
+            batch.put(Family.META, UNREADABLE, encode_spans(EVERYTHING))
         for place, _ in scan_all(engine, Family.FLOORS):
             batch.delete(Family.FLOORS, place)
     engine.write(batch)
     engine.flush()
     if engine.damage:
-        log.error("store_damaged what=%s", "; ".join(engine.damage))
+        log.error("store_damaged what=%s", described(engine.damage))
         engine.forget_damage()
     return mark
 

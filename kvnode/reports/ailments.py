@@ -6,15 +6,16 @@ so those reports are combined to name the node that the links have in common.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from kvnode.core.constants import LOSS_ADVICE
 from kvproto import kv_pb2
-from kvproto.text.formatting import abridged, listed
+from kvproto.text.formatting import abridged, count, listed
 
 FULL_DISK, SLOW_DISK, STARVED = "full_disk", "slow_disk", "starved"
 STALLING_DISK, SLOW_LINK, CATCHING_UP = "stalling_disk", "slow_link", "catching_up"
-SKEWED_CLOCK, LOST_VOTE = "skewed_clock", "lost_vote"
+SKEWED_CLOCK, LOST_VOTE, LOST_DATA = "skewed_clock", "lost_vote", "lost_data"
 
 _ADVICE = {
     FULL_DISK: "Free some space, give the node more, add nodes, or delete keys.",
@@ -24,6 +25,7 @@ _ADVICE = {
     SKEWED_CLOCK: "Check the time synchronization (NTP) of these nodes, since TTLs depend on it.",
     SLOW_LINK: "Check the network for packet loss, and the nodes for overload.",
     LOST_VOTE: "Run `kvnode recover`. Until then, cluster changes and conditional calls can fail.",
+    LOST_DATA: f"Reads that find nothing there fail. {LOSS_ADVICE}.",
     CATCHING_UP: "No action is needed.",
 }
 KINDS = tuple(_ADVICE)
@@ -41,6 +43,20 @@ class Description(NamedTuple):
 def nodes_with(kind: str, statuses: Sequence[kv_pb2.Status]) -> set[str]:
     """Return the nodes that report an ailment of this kind."""
     return {each.node for each in statuses if any(x.kind == kind for x in each.ailments)}
+
+
+def losses_in(statuses: Sequence[kv_pb2.Status]) -> dict[str, set[int]]:
+    """Return the partitions that have a lost range on any of the nodes, by keyspace."""
+    losses: dict[str, set[int]] = {}
+    for loss in (each for status in statuses for each in status.losses):
+        losses.setdefault(loss.keyspace, set()).update(loss.partitions)
+    return losses
+
+
+def lost_keys(losses: Mapping[str, Collection[int]]) -> str:
+    """Describe the keys that may have been lost, given their partitions by keyspace."""
+    places = [f"{count(len(each), 'partition')} of {name}" for name, each in sorted(losses.items())]
+    return f"keys in {abridged(places)}, which disk damage has destroyed on all replicas"
 
 
 def with_stalling_disk(statuses: Sequence[kv_pb2.Status]) -> set[str]:
@@ -69,8 +85,13 @@ def describe(statuses: Sequence[kv_pb2.Status]) -> Iterator[Description]:
     """Describe the ailments in the nodes' statuses."""
     links: set[frozenset[str]] = set()
     starved, stalling = set(), with_stalling_disk(statuses)
+    if losses := losses_in(statuses):
+        what = f"the cluster may lack {lost_keys(losses)}"
+        yield Description(LOST_DATA, statuses[0].node, what, _ADVICE[LOST_DATA])
     for status in statuses:
         for each in status.ailments:
+            if each.kind == LOST_DATA:
+                continue
             if each.kind == SLOW_LINK:
                 links.add(frozenset((status.node, each.peer)))
                 continue

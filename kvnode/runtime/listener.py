@@ -12,6 +12,8 @@ Invariants:
 - When file descriptors run low, unauthenticated connections are evicted or the new one is refused,
   because a store that cannot open a file stops the node.
 - Every connection ends with the listener, after GOAWAY.
+- No call that has waited through a suspension of the process is relayed. Its caller may have given
+  up, and the gRPC server can start a call before it has read the cancellation.
 - A caller that uses TLS with a plaintext node, or the reverse, gets an error that says so.
 
 See docs/decisions/0018-own-grpc-transport.md.
@@ -35,7 +37,7 @@ from kvnode.runtime.grpc_wire import StreamMethod
 from kvnode.runtime.memory_budget import PartialMessages
 from kvnode.runtime.rejections import TOO_MANY_CLIENTS, plaintext_error
 from kvnode.runtime.relay import Relay
-from kvnode.runtime.sockets import host_of, listen
+from kvnode.runtime.sockets import has_failed, has_sent_eof, host_of, listen
 from kvnode.storage.tuning import Tuning
 from kvproto.formats.reasons import Reason
 from kvproto.transport import frames
@@ -92,6 +94,8 @@ class Listener:
         unauthenticated: The node's account of connections that have not authenticated.
         partial_messages: Bounds the incomplete messages of all clients together.
         web_port: The node's HTTP port, for the error that an HTTP request gets.
+        check_pause: Calls `end_relays` if the process has just been suspended.
+        has_just_resumed: Returns whether a new connection may have waited through a suspension.
     """
 
     def __init__(
@@ -106,7 +110,10 @@ class Listener:
         unauthenticated: Unauthenticated | None = None,
         partial_messages: PartialMessages | None = None,
         web_port: int = 0,
+        check_pause: Callable[[], None] = lambda: None,
+        has_just_resumed: Callable[[], bool] = lambda: False,
     ) -> None:
+        self.check_pause, self._has_just_resumed = check_pause, has_just_resumed
         self.gate = gate
         self.unauthenticated = unauthenticated or Unauthenticated()
         self.partial_messages = partial_messages or PartialMessages(Limits().clients_bytes)
@@ -171,6 +178,11 @@ class Listener:
         self._is_stopping = True
         while self._servers:
             self._servers.pop().close()
+
+    def end_relays(self) -> None:
+        """Close the relayed connections. Their clients may repeat the calls that were not read."""
+        for relay in list(self._relays.values()):
+            relay.evict()
 
     def announce_close(self) -> None:
         """Announce on every single-stream connection that it is about to close."""
@@ -303,6 +315,9 @@ class Listener:
         """Relay a connection to the grpcio server."""
         if self._is_stopping:
             # The client has no settings from us yet, so it tries another address and loses no call.
+            transport.abort()
+            return
+        if self._has_just_resumed() and (has_sent_eof(transport) or has_failed(transport)):
             transport.abort()
             return
         self._open[transport] = _RELAY_FILES

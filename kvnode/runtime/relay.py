@@ -44,6 +44,7 @@ class Port(Protocol):
 
     quiet_s: float
     partial_messages: PartialMessages
+    check_pause: Callable[[], None]
 
     def enter(self, transport: asyncio.Transport, *, files: int = 1) -> None:
         """Record a new connection."""
@@ -174,6 +175,7 @@ class Relay:
             self.client.set_reading(is_on=not must_pause)
 
     def _from_client(self, data: bytes) -> None:
+        self._port.check_pause()
         if self._is_shut:
             return
         data, calls = self._for_server + data, self._calls

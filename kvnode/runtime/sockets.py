@@ -145,6 +145,15 @@ def has_sent_eof(transport: asyncio.Transport) -> bool:
     return error != errno.ECONNRESET or sys.platform == "darwin"
 
 
+def has_input(transport: asyncio.Transport) -> bool:
+    """Return whether the kernel holds input that the node has not read yet."""
+    if transport.is_closing() or (own := transport.get_extra_info("socket")) is None:
+        return False
+    poller = select.poll()
+    poller.register(own.fileno(), select.POLLIN)
+    return bool(poller.poll(0))
+
+
 def has_failed(transport: asyncio.Transport) -> bool:
     """Return whether the other end has reset a connection, or the kernel has given up on it."""
     if transport.is_closing() or (own := transport.get_extra_info("socket")) is None:

@@ -12,6 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 from functools import partial
@@ -20,6 +21,8 @@ from kvnode.runtime.load import waited_seconds
 from kvnode.runtime.ticker import PERIOD_S
 
 _LIVE_S = 5.0
+_BACKLOG_S = 1.0
+"""The time after a pause in which a node accepts the connections that were opened during it."""
 _LEAST_CPU_SHARE = 0.02
 """A process that gets less of a CPU than this counts as paused, even if it was ready to run."""
 
@@ -56,6 +59,7 @@ class Watchdog:
         self._busy = busy
         self._waited = waited
         self._last, self._last_busy, self._last_waited = now(), busy(), waited()
+        self._resumed_at, self._pauses = -math.inf, 0
 
     @property
     def is_alive(self) -> bool:
@@ -75,6 +79,16 @@ class Watchdog:
         if self._now() - self._last > PERIOD_S:
             self.beat()
 
+    def count_pauses(self) -> int:
+        """Return the number of pauses so far, including one that has just ended."""
+        self.check()
+        return self._pauses
+
+    def has_just_resumed(self) -> bool:
+        """Return whether a connection that is accepted now may have waited through a pause."""
+        self.check()
+        return self._now() - self._resumed_at < _BACKLOG_S
+
     def beat(self) -> None:
         """Check the time since the last tick, and report a pause."""
         now, busy, waited = self._now(), self._busy(), self._waited()
@@ -82,4 +96,6 @@ class Watchdog:
         ready = ran + waited - self._last_waited
         self._last, self._last_busy, self._last_waited = now, busy, waited
         if gone > self._away_s + PERIOD_S and (2 * ready < gone or ran < _LEAST_CPU_SHARE * gone):
+            self._resumed_at = now
+            self._pauses += 1
             self._on_away(gone)

@@ -38,6 +38,7 @@ from struct import Struct
 from typing import Any, NamedTuple
 
 from kvnode.core.base.batch import Change, Family, Range
+from kvnode.core.base.spans import END, Span
 from kvnode.core.constants import SCAN_BYTES
 from kvnode.storage.port import CHUNK_REFERENCE, Found, StorageError
 from kvnode.storage.rocks import CHUNKS, RocksStore
@@ -154,6 +155,8 @@ class ChunkedStore(RocksStore):
         try:
             for place, name in enumerate(chunks.names):
                 chunk = end[place * CHUNK_BYTES : (place + 1) * CHUNK_BYTES]
+                # The chunks count with their entry, or an overwrite would look like a removal.
+                self.compactor.garbage.count(freed=0, added=-len(chunk))
                 super().write([*([] if place else chunks.begin), (CHUNKS, name, chunk)])
                 has_begun = True
                 yield
@@ -202,14 +205,14 @@ class ChunkedStore(RocksStore):
                 super().write([], [(CHUNKS, title, title + _BEHIND)])
             self._swept = title + _BEHIND
 
-    def write(self, changes: list[Change], ranges: Sequence[Range] = ()) -> None:
+    def write(self, changes: list[Change], ranges: Sequence[Range] = (), freed: int = 0) -> None:
         """Like `RocksStore.write`, but also maintain the chunks of large values.
 
         An entry whose tail was written in advance is stored as a reference to those chunks. The
         chunks of overwritten entries are deleted.
         """
         if not self.has_chunks or not self._concerns(changes, ranges):
-            super().write(changes, ranges)  # the usual case
+            super().write(changes, ranges, freed)  # the usual case
             return
         # If a key is changed several times, the last change wins.
         entries = {(family, key): value for family, key, value in changes if family in _SPACES}
@@ -228,11 +231,13 @@ class ChunkedStore(RocksStore):
                 value = _reference(staged[place], value or b"")
             now.append((*place, value))
         try:
-            super().write(now, [*ranges, *_of_chunks(ranges)])
+            freed += CHUNK_BYTES * sum(chunks.total for chunks in left)
+            super().write(now, [*ranges, *_of_chunks(ranges)], freed)
         except StorageError:
             self._staged |= staged  # the same batch may be retried
             self._left += left
             raise
+        self.compactor.garbage.count(freed=0, added=sum(len(one.end) for one in staged.values()))
         for _, key in entries:
             self._recent.pop(key, None)
             self._recent_before.pop(key, None)
@@ -378,6 +383,17 @@ class ChunkedStore(RocksStore):
             for name, value in marks:
                 number, total = int.from_bytes(name[1:]), int.from_bytes(value[:2])
                 self.write_blocking(_Chunks(number, total, value[2:]).removal)
+
+
+def records_with_chunks_in(span: Span) -> Span:
+    """Return a range of storage keys that includes every record with a chunk key in `span`."""
+    space = _SPACES[Family.RECORDS]
+    start, end = max(span[0], space), min(span[1], space + END)
+    if start >= end:
+        return b"", b""
+    # Up to its first 00, an escaped key equals the key.
+    first, last = (each[1:].partition(b"\x00")[0] for each in (start, end))
+    return first, min(END, last + END)
 
 
 def _chunks_of(family: Family, key: bytes, number: int, total: int) -> _Chunks:

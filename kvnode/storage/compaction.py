@@ -1,141 +1,206 @@
-"""Triggers RocksDB compactions that reclaim the space of deleted and overwritten data.
+"""Starts the compactions that reclaim the space of deleted and overwritten data.
 
-The compactor is polled every few seconds, even while nothing is written.
-kvnode.storage.compaction_policy decides when a compaction is worth its cost. Nothing here waits for
-the disk or changes the stored data.
+The compactor is polled every few seconds, even while nothing is written. kvnode.storage.garbage
+says how much can be reclaimed, kvnode.storage.compaction_policy decides when that is worth its
+cost, and kvnode.storage.compaction_run does the work on a thread of its own.
+
+The size of a deleted range is unknown, so every such range is compacted. That rewrites only the
+tables that overlap it, and shows how much garbage it has left in blob files.
+
+Invariants:
+- At most one forced compaction runs at a time, and none changes the stored data.
+- A pause follows each forced compaction, which only an operator's request cuts short.
+- A compaction that an operator requests begins after the request.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import suppress
+import logging
+import time
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
+from threading import Lock, Thread
 
-from kvnode.core.base.batch import Change, Family
+from kvnode.core.base.batch import Family
 from kvnode.storage import compaction_policy
-from kvnode.storage.port import BEHIND_ALL, StorageStalled
+from kvnode.storage.compaction_run import EVERYTHING, CompactionRun
+from kvnode.storage.garbage import Garbage
+from kvnode.storage.layout import CompactableStore, table_total, total
+from kvnode.storage.port import StorageError
 
-MERGED_FROM = 4
-"""The usual number of level-0 files that triggers a compaction."""
-CALM_POLLS = 12
-"""Polls to wait after the last range deletion before compacting: about a minute.
+RANGE_POLLS = 3
+"""The polls for which a deleted range waits, because rebalancing deletes many in a row."""
+_RANGES_MAX = 1_024
+"""If a column family has more deleted ranges than this, all of it is compacted."""
+_PAUSE_PER_RUN, _PAUSE_MOST_S = 3, 30.0
+"""The pause after a compaction is a multiple of its duration, up to a limit."""
+_PAUSE_AFTER_FAILURE_S = 60.0
+_BLOB_GARBAGE = "live-blob-file-garbage-size"
 
-Rebalancing deletes many ranges in a row, and starting or ending a forced compaction stalls the node
-for about 50 ms each. The wait is skipped if disk space is low.
-"""
-_IN_PROGRESS = (
-    "mem-table-flush-pending", "num-running-flushes", "compaction-pending",
-    "num-running-compactions",
-)  # fmt: skip
+log = logging.getLogger(__name__)
 
 
-class CompactableStore(Protocol):
-    """The part of `RocksStore` that the compactor uses."""
+@dataclass(frozen=True, slots=True)
+class CompactionProgress:
+    """The state of the latest compaction that an operator has requested."""
 
-    @property
-    def families(self) -> Sequence[Family]:
-        """All column families of the store."""
-
-    def int_property(self, family: Family, name: str) -> int:
-        """Return an integer RocksDB property of a column family."""
-
-    def last_write(self) -> int:
-        """Return the sequence number of the latest change."""
-
-    def count(self) -> int:
-        """Return the approximate number of records."""
-
-    def size_bytes(self) -> int:
-        """Return the approximate size of the store in bytes."""
-
-    def set_options(self, family: Family, options: dict[str, str]) -> None:
-        """Change the options of a column family."""
-
-    def write_out(self, family: Family) -> None:
-        """Start flushing one column family's memtables to files."""
-
-    def write(self, changes: list[Change]) -> None:
-        """Apply changes."""
+    state: str = "none"
+    """One of none, running, done and failed."""
+    done_bytes: int = 0
+    total_bytes: int = 0
+    why: str = ""
+    """The reason for a failure."""
 
 
 class Compactor:
-    """Starts and stops the forced compactions of one store."""
+    """Starts and stops the forced compactions of one store. Any thread may call its methods."""
 
-    __slots__ = ("_calm", "_collected", "_merges_each", "_path", "_written", "has_emptied")
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._written = 0
-        """RocksDB's latest write sequence number at the time of the last poll."""
-        self._merges_each = False
-        """Whether every new level-0 file of records is compacted immediately."""
+    def __init__(self, store: CompactableStore, path: Path) -> None:
+        self._store, self._path = store, path
+        self.garbage = Garbage(path)
+        self.deleted = deque[tuple[Family, bytes, bytes]]()
+        """The ranges that were deleted since the last poll. The store appends to this."""
+        self._lock = Lock()
+        """Guards all of the following, and `garbage` apart from its `count`."""
+        self._ranges: dict[Family, list[tuple[bytes, bytes]]] = {}
+        """The deleted ranges that await compaction."""
+        self._ranges_waited = 0
+        self._has_polled = False
         self._collected: set[Family] = set()
-        """The column families in which blob garbage collection is enabled."""
-        self.has_emptied = False
-        """Whether a range of records, of unknown size, was deleted since the last poll."""
-        self._calm: int | None = None
-        """The number of polls since the last range deletion; None if no deleted range awaits
-        compaction.
-        """
+        """The column families in which RocksDB's own compactions collect blob files."""
+        self._run: CompactionRun | None = None
+        self._thread: Thread | None = None
+        self._paused_until = 0.0
+        self._is_requested = False
+        """Whether an operator has requested a compaction that has not begun yet."""
+        self._requested: CompactionRun | None = None
+        self._result = CompactionProgress()
+        self._is_closed = False
 
-    def poll(self, store: CompactableStore) -> None:
-        """Start and stop compactions as needed.
+    def poll(self) -> None:
+        """Measure the garbage, and start a compaction if one is due.
 
         Raises:
             StorageError: A RocksDB call failed.
         """
-        free = compaction_policy.free_bytes(self._path)
-        self._write_out_changes(store, free)
-        for family in store.families:
-            self._collect(store, family, free)
+        with self._lock:
+            self._take_deleted()
+            if self._run is not None or self._is_closed:
+                return
+            garbage, free = self.garbage, compaction_policy.free_bytes(self._path)
+            garbage.measure(self._store)
+            self._ranges_waited = self._ranges_waited + 1 if self._ranges else 0
+            is_paused = time.monotonic() < self._paused_until
+            if not is_paused and compaction_policy.is_compaction_due(
+                reclaimable=garbage.reclaimable,
+                shrunk=garbage.shrunk,
+                is_shrinking=garbage.is_shrinking or bool(self._ranges),
+                freed_lately=garbage.freed_lately,
+                size=self._store.size_bytes(),
+                free=free,
+            ):
+                self._start(is_full=True)
+            elif not is_paused and self._ranges_waited >= RANGE_POLLS:
+                self._start(is_full=False)
+            else:
+                for family in self._store.families:
+                    self._collect(family, free)
 
-    def _write_out_changes(self, store: CompactableStore, free: int) -> None:
-        """Flush and compact the memtables if their deletes and overwrites would free much space."""
-        written = store.last_write()
-        # Under write load memtables are flushed anyway, so count only deletes, not overwrites.
-        what = "entries" if written == self._written else "deletes"
-        changed = store.int_property(Family.RECORDS, f"num-{what}-active-mem-table")
-        size = store.size_bytes()
-        is_due = self._is_emptied_due(is_needed=free < size) or compaction_policy.are_changes_due(
-            changed, records=store.count(), size=size, free=free
-        )
-        # The column families of the records and, if it exists, of the chunks of large records.
-        families = [Family.RECORDS, *store.families[len(Family) :]]
-        is_in_progress = any(
-            store.int_property(each, name) for each in families for name in _IN_PROGRESS
-        )
-        merges_each = is_due or (self._merges_each and is_in_progress)
-        if merges_each != self._merges_each:
-            most = 1 if merges_each else MERGED_FROM
-            for each in families:
-                store.set_options(each, {"level0_file_num_compaction_trigger": str(most)})
-        self._written, self._merges_each = written, merges_each
-        if is_due:
-            # The write-ahead log is kept until every column family has been flushed. Writes go on
-            # meanwhile, so the records come last: the flushed node clocks then cover no others.
-            # The chunks come before the records that refer to them.
-            others = [each for each in store.families if each not in families]
-            for each in (*others, *reversed(families)):
-                store.write_out(each)
+    def request(self) -> None:
+        """Compact the whole store now, or as soon as the running compaction has ended."""
+        with self._lock:
+            self._is_requested = not self._is_closed
+            if self._is_requested and self._run is None:
+                self._start(is_full=True)
 
-    def _is_emptied_due(self, *, is_needed: bool) -> bool:
-        """Return whether the deleted ranges should be compacted now."""
-        if self.has_emptied:
-            self.has_emptied, self._calm = False, 0
-        elif self._calm is not None:
-            self._calm += 1
-        if self._calm is None or not (is_needed or self._calm >= CALM_POLLS):
-            return False
-        self._calm = None
-        return True
+    def progress(self) -> CompactionProgress:
+        """Return the state of the latest compaction that `request` has started."""
+        with self._lock:
+            if run := self._requested:
+                return CompactionProgress("running", run.done_bytes, run.total_bytes)
+            return CompactionProgress("running") if self._is_requested else self._result
 
-    def _collect(self, store: CompactableStore, family: Family, free: int) -> None:
-        """Enable blob garbage collection while a column family has much garbage."""
+    def close(self, interrupt: Callable[[], None]) -> None:
+        """End any running compaction. `interrupt` must abort the step that RocksDB is running."""
+        with self._lock:
+            self._is_closed, self._is_requested = True, False
+            if self._run is not None:
+                self._run.is_stopped = True
+                interrupt()
+        if self._thread is not None:
+            self._thread.join()
+
+    def _take_deleted(self) -> None:
+        if not self._has_polled:  # Ranges may have been deleted just before a restart.
+            self._has_polled = True
+            for family in self._store.families:
+                if table_total(self._store, family, "# range deletions"):
+                    self._ranges[family] = [EVERYTHING]
+        while self.deleted:
+            family, start, end = self.deleted.popleft()
+            ranges = self._ranges.setdefault(family, [])
+            ranges.append((start, end))
+            if len(ranges) > _RANGES_MAX:
+                ranges[:] = [EVERYTHING]
+
+    def _start(self, *, is_full: bool) -> None:
+        self._take_deleted()
+        if self._is_requested:
+            self.garbage.measure(self._store)
+        run = self._run = CompactionRun(self._store, self._path, None if is_full else self._ranges)
+        ranges, self._ranges, self._ranges_waited = self._ranges, {}, 0
+        if self._is_requested:
+            self._is_requested, self._requested = False, run
+        self._thread = Thread(target=self._work, args=(run, ranges), name="compaction", daemon=True)
+        self._thread.start()
+
+    def _work(self, run: CompactionRun, ranges: dict[Family, list[tuple[bytes, bytes]]]) -> None:
+        store, began = self._store, time.monotonic()
+        size, known = store.size_bytes(), total(store, _BLOB_GARBAGE)
+        why = "an internal error occurred; see the node's log"
+        try:
+            while self._collected:  # Polls leave this set alone during a run.
+                family = self._collected.pop()
+                store.set_options(family, {"enable_blob_garbage_collection": "false"})
+            run.run()
+            why = ""
+        except (StorageError, OSError) as error:
+            why = str(error)
+        finally:
+            with self._lock:
+                if not self._is_closed:
+                    if why:
+                        self.deleted += [(each, *one) for each in ranges for one in ranges[each]]
+                    elif run.is_full:
+                        self.garbage.forget(size - store.size_bytes())
+                    else:
+                        self.garbage.count_uncovered(max(0, total(store, _BLOB_GARBAGE) - known))
+                    self._end(run, why, size, time.monotonic() - began)
+
+    def _end(self, run: CompactionRun, why: str, size_before: int, took_s: float) -> None:
+        pause_s = _PAUSE_AFTER_FAILURE_S if why else min(_PAUSE_PER_RUN * took_s, _PAUSE_MOST_S)
+        self._run, self._paused_until = None, time.monotonic() + pause_s
+        if run is self._requested:
+            state = "failed" if why else "done"
+            self._result = CompactionProgress(state, run.done_bytes, run.total_bytes, why)
+            self._requested = None
+        if why:
+            log.warning("compaction_failed why=%s", why)
+        else:
+            sizes = size_before, self._store.size_bytes()
+            log.info("compacted bytes_before=%d bytes=%d seconds=%.1f", *sizes, took_s)
+        self.garbage.measure(self._store)
+        if self._is_requested:
+            self._start(is_full=True)
+
+    def _collect(self, family: Family, free: int) -> None:
+        """Have RocksDB's own compactions collect blob files while a family has much garbage."""
         # Blob garbage collection is normally off, because it makes every compaction, however small,
         # rewrite the oldest blob files.
-        size = store.int_property(family, "live-blob-file-size")
-        superseded = store.int_property(family, "live-blob-file-garbage-size")
+        size = self._store.int_property(family, "live-blob-file-size")
+        superseded = self._store.int_property(family, _BLOB_GARBAGE)
         is_on = family in self._collected
         if (
             compaction_policy.is_collecting_due(superseded, size=size, free=free, is_on=is_on)
@@ -146,11 +211,6 @@ class Compactor:
             options = {
                 "enable_blob_garbage_collection": str(not is_on).lower(),
                 "blob_garbage_collection_age_cutoff": f"{share:.3f}",
+                "blob_garbage_collection_force_threshold": str(compaction_policy.COLLECT_LEAST),
             }
-            store.set_options(family, options)
-        if family in self._collected and compaction_policy.is_short(size=size, free=free):
-            # Force a compaction of a whole level: flush a file that spans the entire key range,
-            # made of one delete at each end.
-            with suppress(StorageStalled):  # the next poll retries
-                store.write([(family, b"", None), (family, BEHIND_ALL, None)])
-                store.write_out(family)
+            self._store.set_options(family, options)

@@ -2,12 +2,12 @@
 
 In RocksDB a delete frees nothing until it is flushed and compacted with the data that it deletes. A
 blob file is removed only once no table refers to it. Both happen by themselves under steady writes.
-On an idle node or a nearly full disk they must be forced.
+After much data has left, on an idle node, and on a nearly full disk they must be forced.
 
 Invariants:
-- Deleting all data frees all its space, even on an idle node.
-- A compaction never needs more than half of the free space.
-- Occasional deletes do not trigger compactions of their own.
+- Steady overwrites force no compaction while the disk has space.
+- A forced compaction rewrites at most a fixed multiple of the bytes that it frees.
+- Collecting blob files never needs more than half of the free space.
 """
 
 from __future__ import annotations
@@ -24,9 +24,14 @@ be full after a few large values, and stall writes.
 COLLECT_OLDEST = 0.5
 """The share of the blob files, oldest first, that a compaction rewrites if there is space."""
 COLLECT_LEAST = 1 / 16
-"""Below this share of garbage, collecting blob files costs more than it gains."""
+"""Below this share of garbage, RocksDB's own compactions do not collect blob files."""
+FREES_LEAST = 1 << 20
+"""No compaction is forced for fewer bytes than this."""
 _MUCH = 0.5
-_FREES_FROM, _FREES_LEAST = 1 / 8, 1 << 20
+_SHRUNK, _SHRUNK_IDLE, _OVERWRITTEN_IDLE = 1 / 8, 1 / 32, 1 / 5
+"""The shares of the store that justify a compaction; see `is_compaction_due`."""
+_IDLE_BYTES, _IDLE_SHARE = 64 << 10, 1 / 1_000
+_STEP_BYTES = 256 << 20
 
 
 def write_buffer(disk_bytes: int) -> int:
@@ -34,23 +39,42 @@ def write_buffer(disk_bytes: int) -> int:
     return max(_BUFFER_LEAST, disk_bytes // _BUFFERS_A_DISK)
 
 
-def are_changes_due(changed: int, *, records: int, size: int, free: int) -> bool:
-    """Return whether the deletes and overwrites in the memtable justify a flush and compaction.
+def is_compaction_due(
+    *, reclaimable: int, shrunk: int, is_shrinking: bool, freed_lately: int, size: int, free: int
+) -> bool:
+    """Return whether the whole store should be compacted now. All amounts are in bytes.
 
     Args:
-        changed: The number of such entries in the memtable.
-        records: The approximate number of records in the store.
-        size: The size of the store in bytes.
-        free: The free disk space in bytes.
+        reclaimable: The space that a compaction would free.
+        shrunk: The part of it that no new data has taken the place of.
+        is_shrinking: Whether data is still leaving, so that waiting would save a compaction.
+        freed_lately: The data that was deleted or overwritten in the last half minute.
+        size: The size of the store.
+        free: The free disk space.
     """
-    frees = changed * size // max(1, records + changed)
-    return frees >= max(_FREES_LEAST, _FREES_FROM * min(size, free))
+    if reclaimable < FREES_LEAST:
+        return False
+    if reclaimable >= max(size * _SHRUNK, free * _MUCH):
+        return True
+    is_idle = not is_shrinking and freed_lately <= min(_IDLE_BYTES, reclaimable * _IDLE_SHARE)
+    if is_idle and reclaimable >= size * _OVERWRITTEN_IDLE:
+        return True
+    share = _MUCH if is_shrinking else _SHRUNK_IDLE if is_idle else _SHRUNK
+    return shrunk >= max(FREES_LEAST, share * min(size, max(free, size * _SHRUNK)))
+
+
+def step_bytes(free: int) -> int:
+    """Return how many bytes one step of a forced compaction should rewrite.
+
+    A step needs that much extra space, and RocksDB's own compactions wait for it.
+    """
+    return min(_STEP_BYTES, free // 4)
 
 
 def is_collecting_due(superseded: int, *, size: int, free: int, is_on: bool) -> bool:
-    """Return whether blob garbage collection should be on.
+    """Return whether RocksDB's own compactions should collect blob files.
 
-    It starts when the garbage exceeds half of the blob files or half of the free space, and stops
+    That starts when the garbage exceeds half of the blob files or half of the free space, and stops
     when the garbage has fallen to half of that threshold.
     """
     much = max(2 * size * COLLECT_LEAST, min(size * _MUCH, free * _MUCH))
@@ -63,11 +87,6 @@ def collected_share(*, size: int, free: int) -> float:
     Their live data is copied before they are deleted, so the share is limited by the free space.
     """
     return min(COLLECT_OLDEST, free / 2 / max(1, size))
-
-
-def is_short(*, size: int, free: int) -> bool:
-    """Return whether free disk space is so low that a compaction must be forced now."""
-    return free < size * _MUCH
 
 
 def free_bytes(path: Path) -> int:

@@ -13,6 +13,7 @@ from pathlib import Path
 from kvnode.storage.durable import remove_file, write_file
 
 _FILE = "kvnode-damage"
+_LOSS = "lost: "
 
 
 def note_damage(path: Path, damage: Sequence[str]) -> None:
@@ -25,10 +26,25 @@ def add_damage(path: Path, what: str) -> None:
     note_damage(path, (*known_damage(path), what))
 
 
+def add_loss(path: Path, what: str) -> None:
+    """Record damage that may have cost records, at places that are not known."""
+    add_damage(path, _LOSS + what)
+
+
+def has_loss(damage: Sequence[str]) -> bool:
+    """Return whether recorded damage includes a line of `add_loss`."""
+    return any(line.startswith(_LOSS) for line in damage)
+
+
+def described(damage: Sequence[str]) -> str:
+    """Return recorded damage as a text for operators."""
+    return "; ".join(line.removeprefix(_LOSS) for line in damage)
+
+
 def known_damage(path: Path) -> tuple[str, ...]:
     """Return the recorded damage of the store at `path`."""
     try:
-        return tuple((path / _FILE).read_text(encoding="utf-8").splitlines())
+        return tuple((path / _FILE).read_text("utf-8", "replace").splitlines())
     except FileNotFoundError:
         return ()
 

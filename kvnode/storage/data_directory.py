@@ -142,28 +142,25 @@ class DataDirectory:
         """Record a clean stop, with a fingerprint of each file of the synced and closed store."""
         write_file(self.path / _CLEAN_STOP, json.dumps(_seal_of(self.store_path), indent=0) + "\n")
 
-    def check_seal(self) -> str:
-        """Check that the store's files match the fingerprints (the seal) saved at the last clean
-        stop.
+    def changed_files(self) -> list[str]:
+        """Return the store's files that differ from the seal of the last clean stop, if it has one.
 
-        Call this before the store is opened. Return a one-line description of any mismatch, or ""
-        if the files match or no fingerprints were saved.
+        Call this before the store is opened.
         """
         try:
             sealed = json.loads((self.path / _CLEAN_STOP).read_text(encoding="utf-8") or "{}")
         except FileNotFoundError:
-            return ""
+            return []
         except ValueError:
             sealed = {_CLEAN_STOP: _UNREADABLE}
         if not sealed:
-            return ""
+            return []
         found = _seal_of(self.store_path)
-        wrong = [
+        return sorted(
             name
             for name in {**sealed, **found}
             if sealed.get(name) != found.get(name) or found[name] == _UNREADABLE
-        ]
-        return f"files changed since the clean stop: {', '.join(sorted(wrong))}" if wrong else ""
+        )
 
     def break_seal(self) -> None:
         """Discard the file fingerprints (the seal) that were saved at the last clean stop.
@@ -199,7 +196,7 @@ class DataDirectory:
     def rebuild_reason(self) -> str:
         """Return the reason for a requested rebuild, or "" if none was requested."""
         try:
-            return (self.path / _REBUILD).read_text(encoding="utf-8").strip()
+            return (self.path / _REBUILD).read_text("utf-8", "replace").strip()
         except FileNotFoundError:
             return ""
 

@@ -10,7 +10,8 @@ Invariants, in addition to those of kvnode.storage.port:
 - Below half of the free-space watermark, a write is rejected before RocksDB sees it, because a
   really full disk blocks RocksDB's writes until it is reopened.
 - A torn end of the log is dropped silently, because nothing in it was acknowledged. Corruption
-  before the end is reported in `damage`, at every opening until it is cleared.
+  before the end is corrected (kvnode.storage.log_repair), or else reported in `damage`, at every
+  opening until it is cleared.
 - A store that has tables but no CURRENT file is damaged, and is never treated as new.
 
 kvnode.storage.rebuild handles damaged tables, and kvnode.storage.wal_tail gaps in the logs.
@@ -28,10 +29,12 @@ from pathlib import Path
 from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.constants import MIN_FREE_BYTES
 from kvnode.storage.chunks import ChunkedStore
-from kvnode.storage.damage import forget_damage, known_damage, note_damage
+from kvnode.storage.compaction import Compactor
+from kvnode.storage.damage import forget_damage, known_damage
 from kvnode.storage.durable import empty_drive
 from kvnode.storage.heads import Heads
 from kvnode.storage.keyspace_index import KeyspaceIndex
+from kvnode.storage.log_repair import repair_logs
 from kvnode.storage.port import (
     Found,
     OnRead,
@@ -171,6 +174,11 @@ class RocksEngine(RocksReader):
         return self._free
 
     @property
+    def compactor(self) -> Compactor:
+        """The compactor, which knows and reclaims the space of deleted and overwritten data."""
+        return self._open_store().compactor
+
+    @property
     def reserve_bytes(self) -> int:
         """The free disk space in bytes below which the store is full."""
         return self._watermark
@@ -290,9 +298,9 @@ class RocksEngine(RocksReader):
         self._index.mark([key for family, key, _ in batch.changes if family == records])
         try:
             if self._is_start:
-                self._store.write_blocking(batch.changes, batch.ranges)
+                self._store.write_blocking(batch.changes, batch.ranges, batch.freed)
             else:
-                self._store.write(batch.changes, batch.ranges)
+                self._store.write(batch.changes, batch.ranges, batch.freed)
         except StorageStalled:
             raise
         except StorageError as error:
@@ -455,19 +463,15 @@ def _open_tolerantly(
     if not (path / "CURRENT").exists() and any(path.glob("*.sst")):
         # RocksDB would create a new store here and delete the tables.
         raise StorageDamaged(f"{path} has table files but no CURRENT file")
-    known = known_damage(path)
     try:
-        return ChunkedStore(path, tuning=tuning, read_only=read_only), known
+        return ChunkedStore(path, tuning=tuning, read_only=read_only), known_damage(path)
     except StorageDamaged as error:
-        refusal = " ".join(str(error).split())  # the damage file has one line per entry
-    logs = ", ".join(f"{name} ({length} bytes)" for name, length in _log_lengths(path))
-    damage = (*known, f"{refusal}; only the part of {logs} before the damage was kept")
-    if not read_only:
-        # Record the damage first: the next open truncates the log, and a crash could hide that
-        # loss.
-        note_damage(path, damage)
-    store = ChunkedStore(path, tuning=tuning, read_only=read_only, keep_readable_prefix=True)
-    return store, damage
+        if read_only:
+            store = ChunkedStore(path, tuning=tuning, read_only=True, keep_readable_prefix=True)
+            return store, (*known_damage(path), f"{error}; the log was read only up to there")
+        if not repair_logs(path):
+            raise
+    return ChunkedStore(path, tuning=tuning), known_damage(path)
 
 
 def _get_one(store: ChunkedStore, family: Family, key: bytes) -> Found:

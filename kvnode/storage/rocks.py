@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +23,7 @@ import rocksdict
 
 from kvnode.core.base.batch import Change, Family, Range
 from kvnode.core.constants import SCAN_BYTES
-from kvnode.storage.compaction import MERGED_FROM, Compactor
+from kvnode.storage.compaction import Compactor
 from kvnode.storage.compaction_policy import COLLECT_LEAST, COLLECT_OLDEST
 from kvnode.storage.port import (
     BEHIND_ALL,
@@ -37,7 +37,7 @@ from kvnode.storage.port import (
     check_scan,
 )
 from kvnode.storage.tuning import Tuning as Tuning
-from kvnode.storage.wal_format import disarm
+from kvnode.storage.wal_format import check_headers
 
 _MIB = 1 << 20
 BLOB_BYTES = 32 << 10
@@ -46,6 +46,8 @@ _AHEAD_BYTES = 16 << 10
 """The read-ahead of a scan: four blocks, or about fifty typical records."""
 _STALL_S = 0.01
 """The pause between attempts of a stalled write."""
+_ENTRY_BYTES = 4
+"""The bytes that an entry takes in addition to its key and value."""
 _DELETED_FROM = 0.5
 """A new file in which at least this share of the entries are deletes is compacted immediately."""
 
@@ -81,6 +83,8 @@ _CHUNKS = "chunks"
 
 An older kvnode fails to open a store that has this family, with the error in `_NEWER`.
 """
+FAMILY_OF = {COLUMNS[family]: family for family in COLUMNS} | {_CHUNKS: CHUNKS}
+_UNUSED_KEY = b"unused"
 _NEWER = "Column families not opened"
 """RocksDB's error for a store with column families that this version does not know."""
 
@@ -137,7 +141,6 @@ def _options(tuning: Tuning, cache: rocksdict.Cache) -> rocksdict.Options:
     options.set_level_compaction_dynamic_level_bytes(True)
     options.set_write_buffer_size(tuning.write_buffer)
     # Keep RocksDB's default ratios, so that compaction space scales with the write buffer.
-    options.set_level_zero_file_num_compaction_trigger(MERGED_FROM)
     options.set_target_file_size_base(2 * tuning.write_buffer)
     options.set_max_bytes_for_level_base(8 * tuning.write_buffer)
     # A delete frees no space until it is compacted with the data that it deletes.
@@ -178,8 +181,8 @@ class RocksStore:
     """An open RocksDB with one column family per `Family`. It raises only `StorageError`s."""
 
     __slots__ = (
-        "_ahead", "_cache", "_compactor", "_db", "_families", "_handles", "_options",
-        "_unverified", "_write_options", "has_chunks",
+        "_ahead", "_cache", "_db", "_families", "_handles", "_options", "_unverified",
+        "_write_options", "compactor", "has_chunks",
     )  # fmt: skip
 
     def __init__(
@@ -210,7 +213,7 @@ class RocksStore:
         options.set_paranoid_checks(not is_salvage)
         self._options = options
         with _translated():
-            disarm(path, may_write=is_salvage or not read_only)
+            check_headers(path)
             columns = [COLUMNS[family] for family in Family]
             if (path / "CURRENT").exists() and _CHUNKS in rocksdict.Rdict.list_cf(str(path)):
                 columns.append(_CHUNKS)
@@ -225,7 +228,7 @@ class RocksStore:
         self._handles = [self._db.get_column_family_handle(name) for name in columns]
         self.has_chunks = _CHUNKS in columns
         """Whether the store has the `CHUNKS` column family."""
-        self._compactor = Compactor(path)
+        self.compactor = Compactor(self, path)
         self._ahead = 0 if is_salvage else _AHEAD_BYTES  # the next blocks may be unreadable
         self._write_options = rocksdict.WriteOptions()
         # A stalled write raises instead of waiting, because it would wait with the GIL held.
@@ -293,30 +296,39 @@ class RocksStore:
         names = ("live-sst-files-size", "live-blob-file-size")
         return self._total(names) <= self._cache.get_usage()
 
-    def write(self, changes: list[Change], ranges: Sequence[Range] = ()) -> None:
-        """Delete `ranges` and apply `changes` in one unsynced batch. Costs 1 us per change."""
+    def write(self, changes: list[Change], ranges: Sequence[Range] = (), freed: int = 0) -> None:
+        """Delete `ranges` and apply `changes` in one unsynced batch. Costs 1 us per change.
+
+        `freed` is as in `WriteBatch`.
+        """
         batch = rocksdict.WriteBatch(raw_mode=True)
         put, delete, handles = batch.put, batch.delete, self._handles
         for family, start, end in ranges:
             batch.delete_range(start, BEHIND_ALL if end is None else end, handles[family])
-            self._compactor.has_emptied |= family in (Family.RECORDS, CHUNKS)
         for family, key, value in changes:
             if value is None:
                 delete(key, handles[family])
+                freed += 2 * (len(key) + _ENTRY_BYTES)  # the old entry's key, and the delete itself
             else:
                 put(key, value, handles[family])
+        added = batch.size_in_bytes()
         try:
             self._db.write(batch, self._write_options)
         except Exception as error:
             raise translate(error) from error
+        self.compactor.garbage.count(freed=freed, added=added)
+        for family, start, end in ranges:
+            self.compactor.deleted.append((family, start, BEHIND_ALL if end is None else end))
 
-    def write_blocking(self, changes: list[Change], ranges: Sequence[Range] = ()) -> None:
+    def write_blocking(
+        self, changes: list[Change], ranges: Sequence[Range] = (), freed: int = 0
+    ) -> None:
         """Like `write`, but wait out a write stall. This blocks the process, so use it only at
         startup.
         """
         while True:
             try:
-                return self.write(changes, ranges)
+                return self.write(changes, ranges, freed)
             except StorageStalled:
                 time.sleep(_STALL_S)
 
@@ -331,13 +343,17 @@ class RocksStore:
     def tidy(self) -> None:
         """Poll the compactor. Call this periodically, even while nothing is written.
 
-        It takes microseconds, or about 50 ms when a forced compaction starts or ends.
+        It takes under a millisecond, or about 50 ms when blob garbage collection starts or ends.
         """
-        self._compactor.poll(self)
+        self.compactor.poll()
 
     def int_property(self, family: Family, name: str) -> int:
         """Return an integer RocksDB property of a column family."""
         return self._families[family].property_int_value(f"rocksdb.{name}") or 0
+
+    def text_property(self, family: Family, name: str) -> str:
+        """Return a RocksDB property of a column family as text."""
+        return self._families[family].property_value(f"rocksdb.{name}") or ""
 
     def last_write(self) -> int:
         """Return the sequence number of the latest change."""
@@ -348,11 +364,24 @@ class RocksStore:
         with _translated():
             self._families[family].set_options(options)
 
-    def write_out(self, family: Family) -> None:
-        """Start flushing one column family's memtables to files, without waiting."""
-        # Atomic flush does not extend a manual flush to the other column families.
+    def compact(self, family: Family, first: bytes | None, last: bytes | None) -> None:
+        """Compact the keys from `first` to `last` inclusive, and wait with the GIL released.
+
+        All column families are flushed first if a bound is None or the memtable has such a key.
+        """
+        options = rocksdict.CompactOptions()
+        options.set_exclusive_manual_compaction(False)
+        options.set_bottommost_level_compaction(
+            rocksdict.BottommostLevelCompaction.force_optimized()
+        )
+        errors = self.int_property(Family.RECORDS, "background-errors")
         with _translated():
-            self._families[family].flush(wait=False)
+            self._families[family].compact_range(first, last, options)
+        # rocksdict discards the result of a compaction. After corruption, every write fails.
+        with suppress(StorageStalled), _translated():
+            self._families[Family.META].delete(_UNUSED_KEY, self._write_options)
+        if self.int_property(Family.RECORDS, "background-errors") > errors:
+            raise StorageError("RocksDB failed to compact; the file LOG in the store says why")
 
     def scan(
         self,
@@ -433,12 +462,17 @@ class RocksStore:
     def close(self) -> None:
         """Close the store and release its lock, even if RocksDB reports an error."""
         database = self._db
+        self.compactor.close(lambda: self._db.cancel_all_background(False))
         # A remaining column family object would keep the directory locked.
         self._families, self._unverified, self._handles, self.has_chunks = [], [], [], False
         del self._db
         try:
             with _translated():
                 database.close()
+        except StorageError as error:
+            # After an interrupted compaction RocksDB refuses its last flush. The log has the data.
+            if not str(error).startswith("Shutdown in progress"):
+                raise
         finally:
             del database  # else a traceback would keep the database object alive
 

@@ -886,7 +886,9 @@ class ChangesRequest(_message.Message):
     cancel: _builtins.bool
     """ChangePages only: end the request with this `id`, which may then get no response."""
     region: _builtins.str
-    """The region whose replicas `local` uses. Empty means the node's."""
+    """The region whose replicas `local` uses. A cursor of another region has expired. Empty means the cursor's region,
+    or else the node's.
+    """
     def __init__(
         self,
         *,
@@ -2213,6 +2215,14 @@ class CommandsRequest(_message.Message):
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     REGION_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
+    R_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    CONFIRMED_FIELD_NUMBER: _builtins.int
+    RETURNED_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """Returned in the response. The running requests of a stream need different ids."""
     keyspace: _builtins.str
@@ -2232,10 +2242,35 @@ class CommandsRequest(_message.Message):
     """As in PipelineRequest."""
     epoch: _builtins.int
     """As in ListRequest."""
+    r: _builtins.int
+    """Nodes before 0.7.0 ignore the fields below. Their responses have no `wall_ms`.
+    Replaces the keyspace's r.
+    """
+    ttl_ms: _builtins.int
+    """The TTL that a write of members gives its key, before any member is written. Set at most one of the two. As in a put,
+    the largest `expires_ms` means no expiry.
+    """
+    expires_ms: _builtins.int
+    until: _builtins.int
+    """A hybrid timestamp in the node's time (see `CommandsResponse.hlc`). The request is refused if it arrives later. This
+    also moves the end of all running attempts of the stream up to `until`, which a request without commands can do too.
+    """
+    after: _builtins.int
+    """The request's writes get later timestamps than this one."""
     @_builtins.property
     def commands(self) -> _containers.RepeatedCompositeFieldContainer[Global___Command]:
         """At most 1,024."""
 
+    @_builtins.property
+    def attempt(self) -> Global___Attempt:
+        """Set if the client may repeat the request. It needs `until`."""
+
+    @_builtins.property
+    def confirmed(self) -> Global___PopClaims:
+        """Instead of running commands, remove the claims of popped items that the client has received, or give the items back."""
+
+    @_builtins.property
+    def returned(self) -> Global___PopClaims: ...
     def __init__(
         self,
         *,
@@ -2248,14 +2283,98 @@ class CommandsRequest(_message.Message):
         consistency: _builtins.str = ...,
         region: _builtins.str = ...,
         epoch: _builtins.int = ...,
+        r: _builtins.int = ...,
+        ttl_ms: _builtins.int = ...,
+        expires_ms: _builtins.int = ...,
+        until: _builtins.int = ...,
+        after: _builtins.int = ...,
+        attempt: Global___Attempt | None = ...,
+        confirmed: Global___PopClaims | None = ...,
+        returned: Global___PopClaims | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "confirmed", b"confirmed", "returned", b"returned"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "cluster_id", b"cluster_id", "commands", b"commands", "consistency", b"consistency", "epoch", b"epoch", "id", b"id", "keyspace", b"keyspace", "region", b"region", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attempt", b"attempt", "cancel", b"cancel", "cluster_id", b"cluster_id", "commands", b"commands", "confirmed", b"confirmed", "consistency", b"consistency", "epoch", b"epoch", "expires_ms", b"expires_ms", "id", b"id", "keyspace", b"keyspace", "r", b"r", "region", b"region", "returned", b"returned", "timeout_ms", b"timeout_ms", "ttl_ms", b"ttl_ms", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CommandsRequest: _TypeAlias = CommandsRequest  # noqa: Y015
+
+@_typing.final
+class Attempt(_message.Message):
+    """One attempt of a request. It writes nothing with a timestamp after its end, which is the latest `until` that the stream
+    carried before the attempt was cancelled. A retry passes that end as `after`. See docs/internals/retries.md.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    CALL_ID_FIELD_NUMBER: _builtins.int
+    BEGAN_FIELD_NUMBER: _builtins.int
+    INCREMENT_ID_FIELD_NUMBER: _builtins.int
+    TOTAL_FIELD_NUMBER: _builtins.int
+    FAILED_AT_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """The number of earlier attempts that may have been applied."""
+    call_id: _builtins.bytes
+    """Eight random bytes, by which a retry recognises the earlier attempts. Only for a request with one of the writes that
+    retries.md lists, and no other write.
+    """
+    began: _builtins.int
+    """With `call_id`: a hybrid timestamp from before the first attempt."""
+    increment_id: _builtins.bytes
+    """For HINCRBY: the writer's id and sequence number, and the sum of its increments of the field including this one."""
+    total: _builtins.int
+    failed_at: _builtins.int
+    """With `call_id`, if the call has failed and is being resolved: a hybrid timestamp at or after the end of all its
+    attempts until then. An assignment or a removal then does not replace what was written later.
+    """
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        call_id: _builtins.bytes = ...,
+        began: _builtins.int = ...,
+        increment_id: _builtins.bytes = ...,
+        total: _builtins.int = ...,
+        failed_at: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["began", b"began", "call_id", b"call_id", "failed_at", b"failed_at", "increment_id", b"increment_id", "number", b"number", "total", b"total"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Attempt: _TypeAlias = Attempt  # noqa: Y015
+
+@_typing.final
+class PopClaims(_message.Message):
+    """The pop claims that keep the items of one pop from other callers."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    POSITIONS_FIELD_NUMBER: _builtins.int
+    VERSIONS_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    @_builtins.property
+    def positions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        positions: _abc.Iterable[_builtins.bytes] | None = ...,
+        versions: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "positions", b"positions", "versions", b"versions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PopClaims: _TypeAlias = PopClaims  # noqa: Y015
 
 @_typing.final
 class Command(_message.Message):
@@ -2287,9 +2406,18 @@ class CommandsResponse(_message.Message):
     REPLIES_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
     CLOSING_FIELD_NUMBER: _builtins.int
+    HLC_FIELD_NUMBER: _builtins.int
+    WALL_MS_FIELD_NUMBER: _builtins.int
+    CLAIMS_FIELD_NUMBER: _builtins.int
+    REPLACED_DIGEST_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     closing: _builtins.bool
     """This message is not a response. The node answers the running requests, refuses new ones, and then ends the stream."""
+    hlc: _builtins.int
+    """As in PipelineResponse."""
+    wall_ms: _builtins.int
+    replaced_digest: _builtins.int
+    """If an earlier attempt has removed or written the member: 2^32 plus the CRC-32 of the value that it found, if any."""
     @_builtins.property
     def replies(self) -> _containers.RepeatedCompositeFieldContainer[Global___CommandReply]:
         """One for each command, with at most 48 MiB in all."""
@@ -2298,6 +2426,10 @@ class CommandsResponse(_message.Message):
     def failure(self) -> Global___Failure:
         """Set instead of `replies` if the request was refused or cancelled."""
 
+    @_builtins.property
+    def claims(self) -> Global___PopClaims:
+        """After a pop with a call id. Send these back as `confirmed`, to any node, or else `pop_in_doubt` applies to the items."""
+
     def __init__(
         self,
         *,
@@ -2305,10 +2437,14 @@ class CommandsResponse(_message.Message):
         replies: _abc.Iterable[Global___CommandReply] | None = ...,
         failure: Global___Failure | None = ...,
         closing: _builtins.bool = ...,
+        hlc: _builtins.int = ...,
+        wall_ms: _builtins.int = ...,
+        claims: Global___PopClaims | None = ...,
+        replaced_digest: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["claims", b"claims", "failure", b"failure"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["closing", b"closing", "failure", b"failure", "id", b"id", "replies", b"replies"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claims", b"claims", "closing", b"closing", "failure", b"failure", "hlc", b"hlc", "id", b"id", "replaced_digest", b"replaced_digest", "replies", b"replies", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2952,6 +3088,9 @@ class Status(_message.Message):
     AILMENTS_FIELD_NUMBER: _builtins.int
     UNPROVEN_FIELD_NUMBER: _builtins.int
     WHY_NOT_READY_FIELD_NUMBER: _builtins.int
+    SCRUB_FIELD_NUMBER: _builtins.int
+    RECLAIMABLE_BYTES_FIELD_NUMBER: _builtins.int
+    LOSSES_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     cluster: _builtins.str
     epoch: _builtins.int
@@ -2995,6 +3134,8 @@ class Status(_message.Message):
     """The node refuses puts while `free_bytes` is below this. 0 before 0.5.0."""
     why_not_ready: _builtins.str
     """The reason that /ready gives. Empty if the node is ready, and before 0.6.0."""
+    reclaimable_bytes: _builtins.int
+    """About how much of `bytes` a compaction would free. 0 before 0.7.0."""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerStatus]: ...
     @_builtins.property
@@ -3024,6 +3165,14 @@ class Status(_message.Message):
     @_builtins.property
     def unproven(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The partitions that `unproven_partitions` counts. Empty before 0.5.0."""
+
+    @_builtins.property
+    def scrub(self) -> Global___ScrubStatus:
+        """Unset if the scrub is disabled, and before 0.7.0."""
+
+    @_builtins.property
+    def losses(self) -> _containers.RepeatedCompositeFieldContainer[Global___Loss]:
+        """Empty before 0.7.0."""
 
     def __init__(
         self,
@@ -3061,16 +3210,49 @@ class Status(_message.Message):
         ailments: _abc.Iterable[Global___Ailment] | None = ...,
         unproven: _abc.Iterable[_builtins.int] | None = ...,
         why_not_ready: _builtins.str = ...,
+        scrub: Global___ScrubStatus | None = ...,
+        reclaimable_bytes: _builtins.int = ...,
+        losses: _abc.Iterable[Global___Loss] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_days_left", b"_disk_days_left", "configured", b"configured", "disk_days_left", b"disk_days_left"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_days_left", b"_disk_days_left", "configured", b"configured", "disk_days_left", b"disk_days_left", "scrub", b"scrub"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_days_left", b"_disk_days_left", "address", b"address", "ailments", b"ailments", "blocked_tombstones", b"blocked_tombstones", "bytes", b"bytes", "cluster", b"cluster", "cluster_id", b"cluster_id", "configured", b"configured", "disk_days_left", b"disk_days_left", "epoch", b"epoch", "failed_jobs", b"failed_jobs", "free_bytes", b"free_bytes", "hlc", b"hlc", "holds_unread", b"holds_unread", "incarnation", b"incarnation", "keyspaces", b"keyspaces", "limits", b"limits", "node", b"node", "open_conflicts", b"open_conflicts", "peers", b"peers", "pending_hints", b"pending_hints", "pid", b"pid", "records", b"records", "region", b"region", "region_links", b"region_links", "reserve_bytes", b"reserve_bytes", "settled_conflicts", b"settled_conflicts", "state", b"state", "unproven", b"unproven", "unproven_partitions", b"unproven_partitions", "version", b"version", "wall_ms", b"wall_ms", "why", b"why", "why_not_ready", b"why_not_ready"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_days_left", b"_disk_days_left", "address", b"address", "ailments", b"ailments", "blocked_tombstones", b"blocked_tombstones", "bytes", b"bytes", "cluster", b"cluster", "cluster_id", b"cluster_id", "configured", b"configured", "disk_days_left", b"disk_days_left", "epoch", b"epoch", "failed_jobs", b"failed_jobs", "free_bytes", b"free_bytes", "hlc", b"hlc", "holds_unread", b"holds_unread", "incarnation", b"incarnation", "keyspaces", b"keyspaces", "limits", b"limits", "losses", b"losses", "node", b"node", "open_conflicts", b"open_conflicts", "peers", b"peers", "pending_hints", b"pending_hints", "pid", b"pid", "reclaimable_bytes", b"reclaimable_bytes", "records", b"records", "region", b"region", "region_links", b"region_links", "reserve_bytes", b"reserve_bytes", "scrub", b"scrub", "settled_conflicts", b"settled_conflicts", "state", b"state", "unproven", b"unproven", "unproven_partitions", b"unproven_partitions", "version", b"version", "wall_ms", b"wall_ms", "why", b"why", "why_not_ready", b"why_not_ready"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_days_left: _TypeAlias = _typing.Literal["disk_days_left"]  # noqa: Y015
     _WhichOneofArgType__disk_days_left: _TypeAlias = _typing.Literal["_disk_days_left", b"_disk_days_left"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__disk_days_left) -> _WhichOneofReturnType__disk_days_left | None: ...
 
 Global___Status: _TypeAlias = Status  # noqa: Y015
+
+@_typing.final
+class ScrubStatus(_message.Message):
+    """The state of the background check of a node's stored data."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RUNNING_FIELD_NUMBER: _builtins.int
+    PROGRESS_FIELD_NUMBER: _builtins.int
+    LAST_PASS_MS_FIELD_NUMBER: _builtins.int
+    running: _builtins.bool
+    """A pass has begun and is not complete."""
+    progress: _builtins.float
+    """The estimated fraction of the store that this pass has read."""
+    last_pass_ms: _builtins.int
+    """The wall time at which the last full pass ended, or 0 if none has."""
+    def __init__(
+        self,
+        *,
+        running: _builtins.bool = ...,
+        progress: _builtins.float = ...,
+        last_pass_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["last_pass_ms", b"last_pass_ms", "progress", b"progress", "running", b"running"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScrubStatus: _TypeAlias = ScrubStatus  # noqa: Y015
 
 @_typing.final
 class Ailment(_message.Message):
@@ -3082,7 +3264,7 @@ class Ailment(_message.Message):
     TEXT_FIELD_NUMBER: _builtins.int
     PEER_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
-    """full_disk | slow_disk | stalling_disk | starved | skewed_clock | slow_link | lost_vote | catching_up"""
+    """full_disk | slow_disk | stalling_disk | starved | skewed_clock | slow_link | lost_vote | lost_data | catching_up"""
     text: _builtins.str
     """For people: the rest of a sentence that begins with the node's id."""
     peer: _builtins.str
@@ -3700,6 +3882,122 @@ class CancelRepairRequest(_message.Message):
 Global___CancelRepairRequest: _TypeAlias = CancelRepairRequest  # noqa: Y015
 
 @_typing.final
+class StartCompactionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StartCompactionRequest: _TypeAlias = StartCompactionRequest  # noqa: Y015
+
+@_typing.final
+class GetCompactionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetCompactionRequest: _TypeAlias = GetCompactionRequest  # noqa: Y015
+
+@_typing.final
+class Compaction(_message.Message):
+    """The progress of the latest compaction that StartCompaction has started since the node started."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    DONE_BYTES_FIELD_NUMBER: _builtins.int
+    TOTAL_BYTES_FIELD_NUMBER: _builtins.int
+    STORE_BYTES_FIELD_NUMBER: _builtins.int
+    WHY_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    state: _builtins.str
+    """none | running | done | failed | in_memory (the node has no store on disk)"""
+    done_bytes: _builtins.int
+    """The bytes that have been rewritten."""
+    total_bytes: _builtins.int
+    """The bytes to rewrite. This grows once the garbage among large values is known."""
+    store_bytes: _builtins.int
+    """As `bytes` in Status."""
+    why: _builtins.str
+    """Why the compaction failed."""
+    def __init__(
+        self,
+        *,
+        node: _builtins.str = ...,
+        state: _builtins.str = ...,
+        done_bytes: _builtins.int = ...,
+        total_bytes: _builtins.int = ...,
+        store_bytes: _builtins.int = ...,
+        why: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done_bytes", b"done_bytes", "node", b"node", "state", b"state", "store_bytes", b"store_bytes", "total_bytes", b"total_bytes", "why", b"why"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Compaction: _TypeAlias = Compaction  # noqa: Y015
+
+@_typing.final
+class Loss(_message.Message):
+    """The partitions of a keyspace in which disk damage has destroyed a range of keys on all replicas."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYSPACE_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    keyspace: _builtins.str
+    @_builtins.property
+    def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        keyspace: _builtins.str = ...,
+        partitions: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyspace", b"keyspace", "partitions", b"partitions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Loss: _TypeAlias = Loss  # noqa: Y015
+
+@_typing.final
+class AcceptLossRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYSPACES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def keyspaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        keyspaces: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyspaces", b"keyspaces"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AcceptLossRequest: _TypeAlias = AcceptLossRequest  # noqa: Y015
+
+@_typing.final
 class Repair(_message.Message):
     """The progress of a node's latest repair."""
 
@@ -3878,12 +4176,22 @@ class ChangeTopologyRequest(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    UNTIL_MS_FIELD_NUMBER: _builtins.int
+    ABSENT_IN_EPOCH_FIELD_NUMBER: _builtins.int
     id: _builtins.bytes
     """16 random bytes."""
     epoch: _builtins.int
     """The epoch of the topology to change. 0 means the current one."""
     cluster_id: _builtins.bytes
     """The intended cluster, as in PipelineRequest. Empty means any cluster."""
+    until_ms: _builtins.int
+    """The node does not propose the change after this time, in ms since 1970 by its own clock (see
+    Status.wall_ms). A delayed request then cannot undo later changes. 0 means no limit.
+    """
+    absent_in_epoch: _builtins.int
+    """An epoch that precedes every attempt with this id. The topology lists only recent ids, so a node
+    refuses the change if its list no longer reaches back that far. 0 means the node's current epoch.
+    """
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Change]:
         """Applied atomically."""
@@ -3895,10 +4203,12 @@ class ChangeTopologyRequest(_message.Message):
         epoch: _builtins.int = ...,
         changes: _abc.Iterable[Global___Change] | None = ...,
         cluster_id: _builtins.bytes = ...,
+        until_ms: _builtins.int = ...,
+        absent_in_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "cluster_id", b"cluster_id", "epoch", b"epoch", "id", b"id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_in_epoch", b"absent_in_epoch", "changes", b"changes", "cluster_id", b"cluster_id", "epoch", b"epoch", "id", b"id", "until_ms", b"until_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

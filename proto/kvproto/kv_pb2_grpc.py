@@ -677,6 +677,21 @@ class ClusterStub:
                 request_serializer=kvproto_dot_kv__pb2.CancelRepairRequest.SerializeToString,
                 response_deserializer=kvproto_dot_kv__pb2.Repair.FromString,
                 _registered_method=True)
+        self.StartCompaction = channel.unary_unary(
+                '/kvnode.v1.Cluster/StartCompaction',
+                request_serializer=kvproto_dot_kv__pb2.StartCompactionRequest.SerializeToString,
+                response_deserializer=kvproto_dot_kv__pb2.Compaction.FromString,
+                _registered_method=True)
+        self.GetCompaction = channel.unary_unary(
+                '/kvnode.v1.Cluster/GetCompaction',
+                request_serializer=kvproto_dot_kv__pb2.GetCompactionRequest.SerializeToString,
+                response_deserializer=kvproto_dot_kv__pb2.Compaction.FromString,
+                _registered_method=True)
+        self.AcceptLoss = channel.unary_unary(
+                '/kvnode.v1.Cluster/AcceptLoss',
+                request_serializer=kvproto_dot_kv__pb2.AcceptLossRequest.SerializeToString,
+                response_deserializer=kvproto_dot_kv__pb2.Status.FromString,
+                _registered_method=True)
         self.WhyNotReaped = channel.unary_unary(
                 '/kvnode.v1.Cluster/WhyNotReaped',
                 request_serializer=kvproto_dot_kv__pb2.WhyNotReapedRequest.SerializeToString,
@@ -757,6 +772,26 @@ class ClusterServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def StartCompaction(self, request, context):
+        """Reclaims the disk space of this node's deleted and overwritten data, in the background. Since 0.7.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetCompaction(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AcceptLoss(self, request, context):
+        """Lets this node report keys as absent again in the ranges of `Status.losses`. Since 0.7.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def WhyNotReaped(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -828,6 +863,21 @@ def add_ClusterServicer_to_server(servicer, server):
                     servicer.CancelRepair,
                     request_deserializer=kvproto_dot_kv__pb2.CancelRepairRequest.FromString,
                     response_serializer=kvproto_dot_kv__pb2.Repair.SerializeToString,
+            ),
+            'StartCompaction': grpc.unary_unary_rpc_method_handler(
+                    servicer.StartCompaction,
+                    request_deserializer=kvproto_dot_kv__pb2.StartCompactionRequest.FromString,
+                    response_serializer=kvproto_dot_kv__pb2.Compaction.SerializeToString,
+            ),
+            'GetCompaction': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetCompaction,
+                    request_deserializer=kvproto_dot_kv__pb2.GetCompactionRequest.FromString,
+                    response_serializer=kvproto_dot_kv__pb2.Compaction.SerializeToString,
+            ),
+            'AcceptLoss': grpc.unary_unary_rpc_method_handler(
+                    servicer.AcceptLoss,
+                    request_deserializer=kvproto_dot_kv__pb2.AcceptLossRequest.FromString,
+                    response_serializer=kvproto_dot_kv__pb2.Status.SerializeToString,
             ),
             'WhyNotReaped': grpc.unary_unary_rpc_method_handler(
                     servicer.WhyNotReaped,
@@ -1094,6 +1144,87 @@ class Cluster:
             '/kvnode.v1.Cluster/CancelRepair',
             kvproto_dot_kv__pb2.CancelRepairRequest.SerializeToString,
             kvproto_dot_kv__pb2.Repair.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def StartCompaction(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvnode.v1.Cluster/StartCompaction',
+            kvproto_dot_kv__pb2.StartCompactionRequest.SerializeToString,
+            kvproto_dot_kv__pb2.Compaction.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetCompaction(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvnode.v1.Cluster/GetCompaction',
+            kvproto_dot_kv__pb2.GetCompactionRequest.SerializeToString,
+            kvproto_dot_kv__pb2.Compaction.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AcceptLoss(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvnode.v1.Cluster/AcceptLoss',
+            kvproto_dot_kv__pb2.AcceptLossRequest.SerializeToString,
+            kvproto_dot_kv__pb2.Status.FromString,
             options,
             channel_credentials,
             insecure,

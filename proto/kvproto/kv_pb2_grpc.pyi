@@ -211,6 +211,11 @@ class ClusterStub:
     StartRepair: _grpc.UnaryUnaryMultiCallable[_kv_pb2.StartRepairRequest, _kv_pb2.Repair]
     GetRepair: _grpc.UnaryUnaryMultiCallable[_kv_pb2.GetRepairRequest, _kv_pb2.Repair]
     CancelRepair: _grpc.UnaryUnaryMultiCallable[_kv_pb2.CancelRepairRequest, _kv_pb2.Repair]
+    StartCompaction: _grpc.UnaryUnaryMultiCallable[_kv_pb2.StartCompactionRequest, _kv_pb2.Compaction]
+    """Reclaims the disk space of this node's deleted and overwritten data, in the background. Since 0.7.0."""
+    GetCompaction: _grpc.UnaryUnaryMultiCallable[_kv_pb2.GetCompactionRequest, _kv_pb2.Compaction]
+    AcceptLoss: _grpc.UnaryUnaryMultiCallable[_kv_pb2.AcceptLossRequest, _kv_pb2.Status]
+    """Lets this node report keys as absent again in the ranges of `Status.losses`. Since 0.7.0."""
     WhyNotReaped: _grpc.UnaryUnaryMultiCallable[_kv_pb2.WhyNotReapedRequest, _kv_pb2.WhyNotReapedResponse]
     ChangeTopology: _grpc.UnaryUnaryMultiCallable[_kv_pb2.ChangeTopologyRequest, _kv_pb2.ChangeTopologyResponse]
     PlanTopology: _grpc.UnaryUnaryMultiCallable[_kv_pb2.ChangeTopologyRequest, _kv_pb2.TopologyPlan]
@@ -230,6 +235,11 @@ class ClusterAsyncStub(ClusterStub):
     StartRepair: _aio.UnaryUnaryMultiCallable[_kv_pb2.StartRepairRequest, _kv_pb2.Repair]  # type: ignore[assignment]
     GetRepair: _aio.UnaryUnaryMultiCallable[_kv_pb2.GetRepairRequest, _kv_pb2.Repair]  # type: ignore[assignment]
     CancelRepair: _aio.UnaryUnaryMultiCallable[_kv_pb2.CancelRepairRequest, _kv_pb2.Repair]  # type: ignore[assignment]
+    StartCompaction: _aio.UnaryUnaryMultiCallable[_kv_pb2.StartCompactionRequest, _kv_pb2.Compaction]  # type: ignore[assignment]
+    """Reclaims the disk space of this node's deleted and overwritten data, in the background. Since 0.7.0."""
+    GetCompaction: _aio.UnaryUnaryMultiCallable[_kv_pb2.GetCompactionRequest, _kv_pb2.Compaction]  # type: ignore[assignment]
+    AcceptLoss: _aio.UnaryUnaryMultiCallable[_kv_pb2.AcceptLossRequest, _kv_pb2.Status]  # type: ignore[assignment]
+    """Lets this node report keys as absent again in the ranges of `Status.losses`. Since 0.7.0."""
     WhyNotReaped: _aio.UnaryUnaryMultiCallable[_kv_pb2.WhyNotReapedRequest, _kv_pb2.WhyNotReapedResponse]  # type: ignore[assignment]
     ChangeTopology: _aio.UnaryUnaryMultiCallable[_kv_pb2.ChangeTopologyRequest, _kv_pb2.ChangeTopologyResponse]  # type: ignore[assignment]
     PlanTopology: _aio.UnaryUnaryMultiCallable[_kv_pb2.ChangeTopologyRequest, _kv_pb2.TopologyPlan]  # type: ignore[assignment]
@@ -300,6 +310,29 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.CancelRepairRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.Repair, _abc.Awaitable[_kv_pb2.Repair]]: ...
+
+    @_abc_1.abstractmethod
+    def StartCompaction(
+        self,
+        request: _kv_pb2.StartCompactionRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_kv_pb2.Compaction, _abc.Awaitable[_kv_pb2.Compaction]]:
+        """Reclaims the disk space of this node's deleted and overwritten data, in the background. Since 0.7.0."""
+
+    @_abc_1.abstractmethod
+    def GetCompaction(
+        self,
+        request: _kv_pb2.GetCompactionRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_kv_pb2.Compaction, _abc.Awaitable[_kv_pb2.Compaction]]: ...
+
+    @_abc_1.abstractmethod
+    def AcceptLoss(
+        self,
+        request: _kv_pb2.AcceptLossRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_kv_pb2.Status, _abc.Awaitable[_kv_pb2.Status]]:
+        """Lets this node report keys as absent again in the ranges of `Status.losses`. Since 0.7.0."""
 
     @_abc_1.abstractmethod
     def WhyNotReaped(

@@ -319,8 +319,15 @@ class LatchBatch(_message.Message):
     COUNT_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
     MODES_FIELD_NUMBER: _builtins.int
+    SINCE_FIELD_NUMBER: _builtins.int
     GRANTED_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
+    DISTURBED_FIELD_NUMBER: _builtins.int
+    since: _builtins.int
+    """The latest `changes` that the sender had received before it made the requests."""
+    changes: _builtins.int
+    """Rises whenever a writer releases a latch. Not sent before 0.7.0."""
     @_builtins.property
     def released(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The ids of earlier requests, granted or not. They apply before the new requests."""
@@ -347,6 +354,10 @@ class LatchBatch(_message.Message):
 
     @_builtins.property
     def refused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def disturbed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The granted requests that have waited, or whose latches another stream's writer may have released after `since`."""
+
     def __init__(
         self,
         *,
@@ -357,12 +368,15 @@ class LatchBatch(_message.Message):
         count: _abc.Iterable[_builtins.int] | None = ...,
         names: _abc.Iterable[_builtins.int] | None = ...,
         modes: _abc.Iterable[_builtins.int] | None = ...,
+        since: _builtins.int = ...,
         granted: _abc.Iterable[_builtins.int] | None = ...,
         refused: _abc.Iterable[_builtins.int] | None = ...,
+        changes: _builtins.int = ...,
+        disturbed: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "granted", b"granted", "id", b"id", "modes", b"modes", "names", b"names", "overtakes", b"overtakes", "refused", b"refused", "released", b"released", "waits", b"waits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "count", b"count", "disturbed", b"disturbed", "granted", b"granted", "id", b"id", "modes", b"modes", "names", b"names", "overtakes", b"overtakes", "refused", b"refused", "released", b"released", "since", b"since", "waits", b"waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -413,6 +427,11 @@ class HomeRequest(_message.Message):
     AT_MS_FIELD_NUMBER: _builtins.int
     ADMITTED_FIELD_NUMBER: _builtins.int
     MUST_FINISH_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
+    R_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    ACCEPTS_LOSS_FIELD_NUMBER: _builtins.int
     procedure: _builtins.str
     keyspace: _builtins.str
     generation: _builtins.int
@@ -424,6 +443,13 @@ class HomeRequest(_message.Message):
     admitted: _builtins.bool
     must_finish: _builtins.bool
     """The command may have written, so overload must not end it."""
+    until: _builtins.int
+    """As in CommandsRequest. Nodes before 0.7.0 ignore these."""
+    r: _builtins.int
+    ttl_ms: _builtins.int
+    expires_ms: _builtins.int
+    accepts_loss: _builtins.bool
+    """The command only writes, so it takes a key that may have been lost for absent."""
     @_builtins.property
     def arguments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
@@ -438,10 +464,15 @@ class HomeRequest(_message.Message):
         at_ms: _builtins.int = ...,
         admitted: _builtins.bool = ...,
         must_finish: _builtins.bool = ...,
+        until: _builtins.int = ...,
+        r: _builtins.int = ...,
+        ttl_ms: _builtins.int = ...,
+        expires_ms: _builtins.int = ...,
+        accepts_loss: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admitted", b"admitted", "arguments", b"arguments", "at_ms", b"at_ms", "generation", b"generation", "key", b"key", "keyspace", b"keyspace", "must_finish", b"must_finish", "procedure", b"procedure", "region", b"region"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_loss", b"accepts_loss", "admitted", b"admitted", "arguments", b"arguments", "at_ms", b"at_ms", "expires_ms", b"expires_ms", "generation", b"generation", "key", b"key", "keyspace", b"keyspace", "must_finish", b"must_finish", "procedure", b"procedure", "r", b"r", "region", b"region", "ttl_ms", b"ttl_ms", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -970,6 +1001,7 @@ class ReplicaReadReplies(_message.Message):
     COVERS_FIELD_NUMBER: _builtins.int
     MARKS_FIELD_NUMBER: _builtins.int
     BEHIND_FIELD_NUMBER: _builtins.int
+    LOST_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def id(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -990,6 +1022,10 @@ class ReplicaReadReplies(_message.Message):
     def behind(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
         """Another node may hold hints for the replica. Not sent before 0.6.0."""
 
+    @_builtins.property
+    def lost(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
+        """The key is absent, in a range that no replica can vouch for. Not sent before 0.7.0."""
+
     def __init__(
         self,
         *,
@@ -999,10 +1035,11 @@ class ReplicaReadReplies(_message.Message):
         covers: _abc.Iterable[_builtins.int] | None = ...,
         marks: _abc.Iterable[_builtins.bytes] | None = ...,
         behind: _abc.Iterable[_builtins.bool] | None = ...,
+        lost: _abc.Iterable[_builtins.bool] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind", b"behind", "covers", b"covers", "id", b"id", "marks", b"marks", "record", b"record", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind", b"behind", "covers", b"covers", "id", b"id", "lost", b"lost", "marks", b"marks", "record", b"record", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1187,18 +1224,24 @@ class KeysUsed(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     HASH_FIELD_NUMBER: _builtins.int
+    AGE_MS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def hash(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The CRC-32 of each storage key that clients have just read."""
+        """The CRC-32 of each storage key that clients have read."""
+
+    @_builtins.property
+    def age_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """How long ago each was read. Empty means just now, as releases before 0.7.0 assume."""
 
     def __init__(
         self,
         *,
         hash: _abc.Iterable[_builtins.int] | None = ...,
+        age_ms: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hash", b"hash"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "hash", b"hash"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1686,6 +1729,26 @@ Global___JournalResponse: _TypeAlias = JournalResponse  # noqa: Y015
 class TellRoots(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class LostEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     PARTITION_FIELD_NUMBER: _builtins.int
     VERDICT_FIELD_NUMBER: _builtins.int
@@ -1695,6 +1758,7 @@ class TellRoots(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     PAXOS_FIELD_NUMBER: _builtins.int
     WITH_TRACES_FIELD_NUMBER: _builtins.int
+    LOST_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     keeps_nothing: _builtins.bool
     """The responder holds no hint for the requester."""
@@ -1718,6 +1782,10 @@ class TellRoots(_message.Message):
     def with_traces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The partitions that have traces to copy. Not sent before 0.6.0."""
 
+    @_builtins.property
+    def lost(self) -> _containers.ScalarMap[_builtins.int, _builtins.bytes]:
+        """By partition, the ranges that the responder cannot vouch for. Not sent before 0.7.0."""
+
     def __init__(
         self,
         *,
@@ -1730,10 +1798,11 @@ class TellRoots(_message.Message):
         epoch: _builtins.int = ...,
         paxos: _abc.Iterable[_builtins.bytes] | None = ...,
         with_traces: _abc.Iterable[_builtins.int] | None = ...,
+        lost: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "id", b"id", "keeps_nothing", b"keeps_nothing", "partition", b"partition", "paxos", b"paxos", "proven", b"proven", "report", b"report", "verdict", b"verdict", "with_traces", b"with_traces"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "id", b"id", "keeps_nothing", b"keeps_nothing", "lost", b"lost", "partition", b"partition", "paxos", b"paxos", "proven", b"proven", "report", b"report", "verdict", b"verdict", "with_traces", b"with_traces"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1831,6 +1900,7 @@ class TellSlice(_message.Message):
     XOR_FIELD_NUMBER: _builtins.int
     BEHIND_FIELD_NUMBER: _builtins.int
     CHANGING_FIELD_NUMBER: _builtins.int
+    LOST_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     status: _builtins.int
     """A value of ReplyStatus."""
@@ -1843,6 +1913,8 @@ class TellSlice(_message.Message):
     """For a large slice: the XOR of the fingerprints of all records that were examined."""
     behind: _builtins.bool
     """As in ReplicaReadReplies."""
+    lost: _builtins.bool
+    """The slice covers a range that no replica can vouch for. Not sent before 0.7.0."""
     @_builtins.property
     def key(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Storage keys, in order."""
@@ -1878,10 +1950,11 @@ class TellSlice(_message.Message):
         xor: _builtins.int = ...,
         behind: _builtins.bool = ...,
         changing: _abc.Iterable[_builtins.int] | None = ...,
+        lost: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind", b"behind", "changing", b"changing", "digest", b"digest", "id", b"id", "key", b"key", "lasts", b"lasts", "looked", b"looked", "place", b"place", "record", b"record", "state", b"state", "status", b"status", "xor", b"xor"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind", b"behind", "changing", b"changing", "digest", b"digest", "id", b"id", "key", b"key", "lasts", b"lasts", "looked", b"looked", "lost", b"lost", "place", b"place", "record", b"record", "state", b"state", "status", b"status", "xor", b"xor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

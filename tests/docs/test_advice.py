@@ -41,6 +41,7 @@ SAFE = {
     "Only if every node that is down is permanently lost": "recover shows the loss, and asks",
     "Only if a node is permanently lost": "remove --lost is refused likewise, and recover asks",
     "Data that only the lost nodes had is permanently lost": "recover asks for a name first",
+    "the nodes delete their damaged files": "a warning, after which recover asks for a name",
     "permanently gone; rebuild its data from other replicas": "what the flag means",
     "permanently gone, run the command with --lost": "refused where others lack what it held",
     "remove the others with `kvnode remove ID --lost`": "refused if other nodes lack its data",

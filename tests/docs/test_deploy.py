@@ -39,6 +39,8 @@ def test_systemd_unit_is_valid(tmp_path):
     takes("systemd-analyze", "verify", "--man=no", file)
 
 
+@pytest.mark.slow
+@pytest.mark.long  # It downloads the schemas.
 @pytest.mark.skipif(shutil.which("kubeconform") is None, reason="no kubeconform here")
 def test_kubernetes_manifests_are_valid():
     schemas = os.environ.get("KUBECONFORM_SCHEMAS", "default")

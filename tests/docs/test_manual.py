@@ -68,3 +68,26 @@ def test_every_page_that_a_source_names_exists() -> None:
         for page in re.findall(r"docs/[\w/-]+\.md\b", path.read_text())
     }
     assert [each for each in sorted(named) if not (ROOT / each[0]).exists()] == []
+
+
+def rows_of(text: str) -> list[dict[str, str]]:
+    lines = [line.strip("|").split("|") for line in text.splitlines() if line.startswith("|")]
+    head, _rule, *rows = ([cell.strip() for cell in line] for line in lines)
+    return [dict(zip(head, row, strict=True)) for row in rows]
+
+
+def test_each_figure_of_the_readme_is_one_cell_of_the_linked_results_and_names_its_load() -> None:
+    performance = (ROOT / "README.md").read_text().split("\n## Performance\n")[1].split("\n## ")[0]
+    parts = (ROOT / "bench/results/README.md").read_text().split("\n## ")
+    sections = {anchor(part.partition("\n")[0]): part for part in parts}
+    rows = rows_of(performance)
+    assert 0 < len(rows) <= 8
+    for row in rows:
+        (link,) = re.findall(r"\(bench/results/README.md#(.+)\)", row["measurement"])
+        assert ("native" in row["load generator"]) == ("native" in link)
+        columns = []
+        for store in ("kvnode", "etcd"):
+            assert re.fullmatch(r"[\d,]+(\.\d+)?", row[store])
+            results = [each for each in rows_of(sections[link]) if each["store"] == store]
+            columns.append({name for each in results for name in each if each[name] == row[store]})
+        assert set.intersection(*columns), row

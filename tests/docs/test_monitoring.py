@@ -8,25 +8,12 @@ tests/cluster/api/test_services.py checks that the metrics exist.
 from __future__ import annotations
 
 import json
-import os
-import shutil
-import subprocess
-from pathlib import Path
 
 import pytest
 
-DEPLOY = Path(__file__).resolve().parents[2] / "docs/deploy"
-ALERTS = DEPLOY / "alerts.yml"
+from tests.support.prometheus import ALERTS, DEPLOY, needs_promtool, promtool, series
+
 BOARD = json.loads((DEPLOY / "grafana.json").read_text())
-PROMTOOL = os.environ.get("PROMTOOL") or shutil.which("promtool")
-needs_promtool = pytest.mark.skipif(
-    PROMTOOL is None, reason="no promtool here: it is in Debian's package prometheus"
-)
-
-
-def promtool(*words: str | Path) -> None:
-    done = subprocess.run([PROMTOOL, *words], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 @needs_promtool
@@ -42,11 +29,6 @@ def test_dashboard_queries_are_valid_promql(tmp_path):
     file = tmp_path / "board.yml"  # JSON is valid YAML.
     file.write_text(json.dumps({"groups": [{"name": "board", "rules": rules}]}))
     promtool("check", "rules", file)
-
-
-def series(name: str, values: str, **labels: str) -> dict[str, str]:
-    reported = ", ".join(f'{key}="{value}"' for key, value in {"job": "kvnode", **labels}.items())
-    return {"series": f"{name}{{{reported}}}", "values": values}
 
 
 def counted(outcome: str, values: str) -> dict[str, str]:
@@ -93,10 +75,64 @@ def limited(used: int, *, evicts: bool) -> list[dict[str, str]]:
     ]
 
 
+def alarms(count: str, latest: str) -> list[dict[str, str]]:
+    return [
+        series("kvnode_alarms_total", count, instance="n1"),
+        series("kvnode_last_alarm_timestamp_seconds", latest, instance="n1"),
+    ]
+
+
 FIRING = "ALERTS{alertstate='firing'"
 PLAYS = {
     "all nodes are up": (cluster("up", "up", "up"), set()),
     "a node is gone": (cluster("down", "up", "up"), {"KvnodeDown"}),
+    "a node keeps restarting": (
+        [series("process_start_time_seconds", "0+60x60", instance="n1")],
+        {"KvnodeDown"},
+    ),
+    "a node has restarted once": (
+        [series("process_start_time_seconds", "0+0x54 3300+0x5", instance="n1")],
+        set(),
+    ),
+    "a node is cut off": (
+        [*cluster("up", "up", "up"), series("kvnode_available", "0+0x60", instance="n1")],
+        {"KvnodeCutOff"},
+    ),
+    "all replicas have lost a range": (
+        [series("kvnode_ailment", "0+0x58 1+0x2", instance="n1", kind="lost_data")],
+        {"KvnodeLostData"},
+    ),
+    "an alarm precedes the first scrape": (
+        alarms("_x55 3+0x5", "_x55 3290+0x5"),
+        {"KvnodeAlarm"},
+    ),
+    "a node exits after an alarm": (
+        alarms("_x50 1 stale", "_x50 2990 stale"),
+        {"KvnodeAlarm"},
+    ),
+    "a node returns long after its alarm": (
+        alarms("0+0x10 stale _x43 1+0x5", "0+0x10 stale _x43 610+0x5"),
+        {"KvnodeAlarm"},
+    ),
+    "an old alarm does not fire again after an outage": (
+        alarms("1+0x10 stale _x43 1+0x5", "5+0x10 stale _x43 5+0x5"),
+        set(),
+    ),
+    "an older node logs an alarm": (alarms("0+0x55 1+0x5", "")[:1], {"KvnodeAlarm"}),
+    "a subscriber is too slow both before and after a restart": (
+        [
+            series("kvnode_redis_slow_subscribers_total", "1+0x60", instance="n1"),
+            series("process_start_time_seconds", "0+0x54 3300+0x5", instance="n1"),
+        ],
+        {"KvnodeLosesMessages"},
+    ),
+    "reads are slow": (
+        [
+            series("kvnode_operation_duration_seconds_bucket", values, operation="get", le=bound)
+            for bound, values in (("0.4", "0+90x60"), ("1", "0+100x60"), ("+Inf", "0+100x60"))
+        ],
+        {"KvnodeSlow"},
+    ),
     "it refuses": (cluster("refusing", "up", "up"), {"KvnodeRefuses"}),
     "half are gone": (cluster("down", "down", "up", "up"), {"KvnodeDown", "KvnodeNoMajority"}),
     "all are gone": (cluster("down", "down", "down"), {"KvnodeDown", "KvnodeNoMajority"}),

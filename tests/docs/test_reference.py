@@ -50,7 +50,7 @@ def test_a_method_describes_only_what_differs_from_the_common_meaning():
     assert "`timeout`:" not in page["RemoteHash.put"]
     assert "`timeout`: Seconds for each page." in page["Keyspace.keys"]
     assert "**Raises:** `Uncertain`, `KVError`" in page["RemoteHash.put"]
-    assert "`Uncertain`: The decrement may still be applied." in page["Keyspace.decr"]
+    assert "`Uncertain`: The decrement may have been applied." in page["Keyspace.decr"]
 
 
 def test_every_reference_to_another_method_leads_to_the_description():

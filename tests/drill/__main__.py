@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import os
 import random
+import re
 import sys
 import threading
 import time
@@ -92,6 +93,24 @@ def operate_one_by_one(cluster: Orchestrator) -> None:
         report(f"{node} is ready on a new disk")
 
 
+def cut_off_one_node(cluster: Orchestrator) -> None:
+    """Check that the proxy stops using a node that runs, but cannot reach its peers."""
+    node, log = NODES[0], cluster.network.directory / "haproxy.log"
+
+    def is_in_use() -> bool:
+        states = re.findall(rf"Server available/{node} is (UP|DOWN)", log.read_text())
+        return states[-1:] != ["DOWN"]
+
+    until(is_in_use, what=f"the proxy's use of {node}")
+    with cluster.network.cut_off(node):
+        until(lambda: not is_in_use(), what=f"the proxy's removal of {node}")
+        for _ in range(2 * len(NODES)):
+            with connect_to_proxy(cluster) as proxy:
+                proxy.set("cut off", node)
+    until(is_in_use, what=f"the return of {node}")
+    report(f"the proxy avoided {node} while it was cut off")
+
+
 def reaches_all(db: kvclient.Client) -> bool:
     with suppress(kvclient.KVError):
         return all(db.status().values())
@@ -121,6 +140,7 @@ def drill(cluster: Orchestrator, workload: Workload) -> None:
             finally:
                 workload.is_over.set()
         report(f"{sum(loop.result() for loop in loops):,} calls succeeded, and none failed")
+        cut_off_one_node(cluster)
         cluster.reschedule(NODES, SUBNETS[1])
         cluster.start(*NODES)
         report("the cluster is ready in another subnet, under the same names")

@@ -9,6 +9,8 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.processes.nodes import until
@@ -35,10 +37,15 @@ defaults
     timeout server 70s
 resolvers dns
     nameserver cache {gateway}:53
-listen kvnode
+frontend clients
     bind {gateway}:{port}
-    option httpchk GET /ready
-    default-server check port 8001 inter 1s fall 2 rise 1 {tls}
+    use_backend ready if {{ nbsrv(available) eq 0 }}
+    default_backend available
+"""
+_BACKEND = """
+backend {probe}
+    option httpchk GET /{probe}
+    default-server check port 8001 inter 1s fall 2 rise 1 on-marked-down shutdown-sessions {tls}
     default-server resolvers dns resolve-prefer ipv4 init-addr none
 """
 
@@ -99,11 +106,23 @@ class Network:
         self._write_names()
         self._zone.send_signal(signal.SIGHUP)
 
+    @contextmanager
+    def cut_off(self, name: str) -> Iterator[None]:
+        """Drop a machine's packets to the other machines. The proxy and DNS still reach it."""
+        others = [address for other, address in self.addresses.items() if other != name]
+        for address in others:
+            _run(f"{self._enter(name)} ip route add blackhole {address}")
+        yield
+        for address in others:
+            _run(f"{self._enter(name)} ip route delete blackhole {address}")
+
     def start_proxy(self, authority: Path | None) -> None:
         """Start HAProxy in front of all machines, as docs/operate/deployment.md advises."""
         tls = f"check-ssl ca-file {authority}" if authority else ""
-        text = _PROXY.format(gateway=GATEWAY, port=PROXY_PORT, tls=tls)
-        text += "".join(f"    server {name} {name}.kv.test:7001\n" for name in self.addresses)
+        text = _PROXY.format(gateway=GATEWAY, port=PROXY_PORT)
+        for probe in ("available", "ready"):
+            text += _BACKEND.format(probe=probe, tls=tls)
+            text += "".join(f"    server {name} {name}.kv.test:7001\n" for name in self.addresses)
         (config := self.directory / "haproxy.cfg").write_text(text)
         self.spawn("haproxy", "haproxy", "-db", "-f", config)
 

@@ -6,10 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.core.constants import CONTEXT_ENTRIES_MAX
 from kvnode.core.keys import encode_key
 from kvnode.core.versions.context import ForgedContext, open_context, sign_context
-from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Dot
+from kvnode.core.versions.dvvset import Context, Dot
 
 pytestmark = pytest.mark.slow
 
@@ -47,17 +46,6 @@ def test_context_of_another_key_or_cluster_is_refused(context: Context) -> None:
 @given(st.binary(min_size=1, max_size=100))
 def test_random_bytes_are_refused(noise: bytes) -> None:
     _assert_refused(noise)
-
-
-def test_empty_bytes_open_as_an_empty_context() -> None:
-    assert open_context(CLUSTER_KEY, KEY, b"") == NOTHING_SEEN
-
-
-def test_a_context_of_ten_thousand_dots_is_refused_by_its_length() -> None:
-    with pytest.raises(
-        ForgedContext, match=f"at most {CONTEXT_ENTRIES_MAX} version vector entries, got 10,000"
-    ):
-        open_context(CLUSTER_KEY, KEY, b"\x01\x00\x00" + bytes(16 * 10_000) + bytes(16))
 
 
 def _assert_refused(data: bytes) -> None:

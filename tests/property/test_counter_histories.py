@@ -22,6 +22,7 @@ from kvnode.core.versions.types.table import type_of, visible
 from kvnode.core.writes import increment
 from kvnode.core.writes import put as puts
 from kvnode.core.writes.operation import Operation, RemoteRecord, Site
+from tests.support.tiers import long_except
 from tests.unit.core.builders import DEFAULT, KEY, WALL_MS
 
 pytestmark = pytest.mark.slow
@@ -266,7 +267,7 @@ def play(seed: int) -> None:
     world.check_invariants()
 
 
-@pytest.mark.parametrize("first", range(0, HISTORIES, 100))
+@pytest.mark.parametrize("first", long_except(range(0, HISTORIES, 100), 0, 100))
 def test_each_increment_counts_once_whatever_happens(first: int) -> None:
     for seed in range(first, first + 100):
         try:

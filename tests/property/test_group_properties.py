@@ -85,7 +85,7 @@ def play(rng):
             check(owners, members, **shape)
 
 
-@pytest.mark.parametrize("part", range(4))
+@pytest.mark.parametrize("part", long_except(range(4), 0, 1))
 def test_placement_is_valid_even_and_stable_after_any_changes(part):
     for at in range(part, HISTORIES, 4):
         seed = derive(run_seed(), f"groups {at}")

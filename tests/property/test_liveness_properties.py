@@ -16,6 +16,7 @@ from kvnode.core.messages.events import Instant
 from kvnode.core.settings import Limits
 from tests.support.core.heartbeats import MINUTE_US, Pair
 from tests.support.scale import scaled
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -24,7 +25,9 @@ S = 1_000_000
 
 
 @pytest.mark.parametrize("request_every_us", [None, 50_000, 300_000], ids=["idle", "busy", "calm"])
-@pytest.mark.parametrize("both_ways", [False, True], ids=["one way", "both ways"])
+@pytest.mark.parametrize(
+    "both_ways", long_except([False, True], True), ids=["one way", "both ways"]
+)
 def test_peer_state_changes_at_most_three_times_a_minute_with_20_percent_frame_loss(
     rng: random.Random, request_every_us: int | None, both_ways: bool
 ) -> None:

@@ -75,16 +75,15 @@ def test_the_later_of_two_concurrent_changes_of_a_member_wins_without_having_rea
     assert members_of(merge_sets([removed, at(4e9, add_members("a"), None)])) == {"a"}
 
 
-PLAIN_FIELDS = [
-    1,
-    [],
-    ["1", 2],
-    [52.5, 13.4],
-    [7],
-    [1_800_000_000, "x"],
-    [1.8e12, 1],
-    [float("nan")],
-]
+@pytest.mark.parametrize("time", [1_798_900_000, 1_798_900_000.5, 1.8e12, 0.0, 7])
+def test_the_time_of_an_entry_is_any_number(time):
+    stored = {"theme": [time, "dark"], "size": [time]}
+    assert fields_of(merge_maps([stored, {}])) == {"theme": "dark"}
+    changed = at(0.0, set_fields({"theme": "light"}), stored)
+    assert fields_of(merge_maps([stored, changed])) == {"theme": "light"}
+
+
+PLAIN_FIELDS = [1, [], ["1", 2], [True, 2], [1, 2, 3], [float("nan")]]
 
 
 @pytest.mark.parametrize("stored", [b"{}", "text", [], *({"a": each} for each in PLAIN_FIELDS)])

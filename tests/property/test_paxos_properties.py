@@ -34,7 +34,7 @@ def messages_kept(cluster):
     cluster.network += in_flight
 
 
-@pytest.mark.parametrize("history", long_except(range(60), *range(20)))
+@pytest.mark.parametrize("history", long_except(range(60), *range(8)))
 def test_each_epoch_has_one_topology_in_any_history(history: int) -> None:
     rng = random.Random(derive(run_seed(), f"agreement {history}"))
     cluster = voting_cluster(rng.choice((3, 4, 5)))

@@ -29,6 +29,7 @@ from tests.sim.workloads.generate import (
     CONDITIONAL_SEEDS,
     FEED_SEEDS,
     REGION_SEEDS,
+    RETRY_SEEDS,
     SICKNESS_SEEDS,
     TYPED_SEEDS,
     generate,
@@ -157,6 +158,7 @@ def _parser() -> argparse.ArgumentParser:
         ("regions", REGION_SEEDS, "regions"),
         ("clocks", CLOCK_SEEDS, "wrong clocks"),
         ("sickness", SICKNESS_SEEDS, "a sick node"),
+        ("retries", RETRY_SEEDS, "retried typed calls"),
     ):
         text = f"the mutants and plans of {subject}"
         flag = f"--{topic}"

@@ -42,8 +42,7 @@ from tests.sim.workloads.conditional_workloads import KINDS as CONDITIONAL_KINDS
 from tests.sim.workloads.operations import Workloads
 from tests.sim.workloads.plan import Fault, Operation, Plan
 from tests.sim.workloads.rivals import Rivals
-from tests.sim.workloads.sickness_plans import ONSET_US
-from tests.sim.workloads.typed_workloads import KINDS as TYPED_KINDS
+from tests.sim.workloads.sickness_plans import NOTICED_US, ONSET_US
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 from tests.sim.world.event_loop import virtual_system
@@ -208,8 +207,12 @@ class Running:
         self.world.run(self.plan.safety_us)
 
     def _look(self) -> None:
-        """Periodically check the limits, which no single step is checked against."""
+        """Periodically check the limits, and accept the reported losses as an operator would."""
         check_bounds(self.world)
+        for host in self.world.hosts.values():
+            if host.incarnation is not None:
+                lost = host.incarnation.replica.proofs.lost
+                lost.accept(lost.losses())
         self.world.later(_SECOND_US, self._look)
 
     def _set_up_links(self) -> None:
@@ -224,7 +227,7 @@ class Running:
 
     def _operate(self, item: Operation) -> None:
         self.faults.atlas.look()
-        if item.at_us >= self.plan.safety_us and item.kind not in TYPED_KINDS:
+        if item.at_us >= self.plan.safety_us and not item.commands:
             self._renew_seeds(self.clients[item.client])
             can_serve = self._can_serve(item)
             if not can_serve and not self._is_tried_in_vain(item):
@@ -314,7 +317,8 @@ class Running:
         for item in self._must_serve:
             if item in self.workloads.conditional.unanswered:
                 self._fail(item)
-        self.workloads.typed.check_served(self._served_from_us)
+        since_us = plan.safety_us + ONSET_US + NOTICED_US if self._sick else self._served_from_us
+        self.workloads.typed.check_served(since_us, self._core)
         if self.faults.atlas.is_whole:  # otherwise repairing the damage may need all replicas
             wait_until(world, self._describe_core, "8-core-is-equal", self._core)
             if self._knows_newest():
@@ -545,6 +549,7 @@ class Running:
         self.workloads.feed.check_healed()
         if self.workloads.cleanup.calls:  # Cleanup must end before two full reads can agree.
             self.workloads.cleanup.check_healed(end_well(self.world, ()))
+        self.workloads.callers.check_healed()
         if self.workloads.typed.histories:
             end_well(self.world, ())
             self.workloads.typed.check_healed()

@@ -111,6 +111,10 @@ JOBS = (
     )),
     Job("orchestrated cluster", ("tests/cluster/manual/test_orchestrated.py",)),
     Job("sick nodes", ("tests/cluster/faults/test_sick_node.py",)),
+    Job("every call and fault", (
+        "tests/cluster/faults/test_every_call.py", "tests/cluster/faults/test_hash_carts.py",
+        "tests/cluster/faults/test_job_lists.py",
+    )),
     Job("slow disk", (f"{SLOW}::test_no_request_waits_for_a_single_slow_disk",)),
     Job("halted nodes", (
         f"{SLOW}::test_strict_quorum_operations_stay_fresh_and_fast_while_a_node_is_paused",

@@ -32,7 +32,8 @@ PARTS: dict[str, tuple[str, ...]] = {
         "core/requests/quorum/optimistic_read", "core/requests/quorum/direct",
     ),
     "write": (
-        "core/requests/quorum/write_op", "core/requests/quorum/write_coordinator",
+        "core/requests/quorum/write_acks", "core/requests/quorum/write_op",
+        "core/requests/quorum/write_coordinator",
         "core/requests/quorum/replication", "core/requests/quorum/routes",
         "core/requests/quorum/operations",
     ),

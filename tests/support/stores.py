@@ -162,6 +162,11 @@ def flip_bit(path: Path, offset: int) -> None:
     set_byte(path, offset, byte ^ 0x10)
 
 
+def garble(path: Path, offset: int) -> None:
+    """Invert the byte at `offset`, which no checksum can correct."""
+    set_byte(path, offset, path.read_bytes()[offset] ^ 0xFF)
+
+
 def set_byte(path: Path, offset: int, value: int) -> None:
     """Overwrite the byte at `offset`."""
     with path.open("r+b") as file:

@@ -61,6 +61,21 @@ def test_unsupported_python_switches_to_an_installed_supported_one(
     assert taken == [(sys.executable, [sys.executable, dev.__file__, "up", "--detach"])]
 
 
+def test_without_a_supported_python_uv_installs_one(monkeypatch, tmp_path):
+    (uv := tmp_path / "uv").write_text(
+        f'#!/bin/sh\nif [ "$2" = install ]; then touch "$0.done"; exit; fi\n'
+        f'[ -e "$0.done" ] && echo {sys.executable}\n'
+    )
+    uv.chmod(0o755)
+    taken = []
+    monkeypatch.setattr(sys, "version_info", (3, 15, 0))
+    monkeypatch.setattr(shutil, "which", {"uv": str(uv)}.get)
+    monkeypatch.setattr(os, "execv", lambda path, _: taken.append(path))
+    with suppress(SystemExit):
+        dev.take_fitting_python(["up"])
+    assert taken == [sys.executable]
+
+
 def test_without_a_supported_python_the_error_names_the_supported_versions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

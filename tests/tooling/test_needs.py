@@ -24,12 +24,12 @@ os.geteuid = lambda: {user}
 TESTS = """
 import pytest
 
-def test_within(): pytest.skip("needs permission to mount a tmpfs")
+def test_within(): pytest.importorskip("missing_tool")
 
 @pytest.mark.skipif(True, reason="needs root")
 def test_marked(): ...
 
-def test_long(): pytest.skip("takes too long")
+def test_long(): pytest.skip("runs only in a soak")
 
 @pytest.mark.xfail
 def test_wrong(): assert False, "needs mending"
@@ -52,10 +52,10 @@ def run(folder: Path, *, user: int, variable: str) -> tuple[str, dict[str, int]]
     return done.stdout, {how: int(count) for count, how in ends}
 
 
-def test_in_ci_as_root_capability_skips_fail_and_other_skips_remain(tmp_path: Path) -> None:
+def test_in_ci_as_root_a_missing_tool_fails_and_a_soak_is_skipped(tmp_path: Path) -> None:
     reported, ends = run(tmp_path, user=0, variable="1")
     assert ends == {"failed": 1, "error": 1, "skipped": 1, "xfailed": 1}, reported
-    assert "this machine lacks what .ci/run promises: needs permission to mount a tmpfs" in reported
+    assert "this machine lacks what .ci/run promises: could not import 'missing_tool'" in reported
     assert "this machine lacks what .ci/run promises: needs root" in reported
 
 
@@ -74,7 +74,7 @@ def test_capabilities_are_required_only_in_ci_as_root(
     monkeypatch.setattr(os, "geteuid", lambda: user)
     monkeypatch.setenv(VARIABLE, variable)
     assert is_promised("needs root") is is_there
-    assert not is_promised("takes too long")
+    assert not is_promised("runs only in a soak")
 
 
 def test_ci_script_sets_the_variable_that_requires_capabilities() -> None:

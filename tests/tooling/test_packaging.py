@@ -51,7 +51,7 @@ def test_the_wheel_has_the_proto_files_and_the_token_test_vectors(packed: frozen
 
 def test_nothing_but_the_packages_is_installed(packed: frozenset[str]) -> None:
     tops = {name.partition("/")[0] for name in packed}
-    assert {top for top in tops if not top.endswith(".dist-info")} == set(PACKAGES)
+    assert {top for top in tops if not top.endswith(".dist-info")} == {*PACKAGES, "kvclient_pytest"}
 
 
 def test_the_c_extension_is_compiled_or_left_out(

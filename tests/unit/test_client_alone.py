@@ -33,9 +33,9 @@ begun_with = set(sys.modules)  # what .pth files of the environment load is not 
 # pytest plugin, the Django backend and the format of `as_model`, which need other packages.
 IMPORT_ALL = """
 import kvclient
-plugins = "kvclient.testing.fixture", "kvclient._pytest_loader"
+plugin = "kvclient.testing.fixture", "kvclient.testing._url_guard"
 for found in pkgutil.walk_packages(kvclient.__path__, "kvclient."):
-    if found.name not in (*plugins, "kvclient.django", "kvclient._calls.models"):
+    if found.name not in (*plugin, "kvclient.django", "kvclient._calls.models"):
         importlib.import_module(found.name)
 """
 

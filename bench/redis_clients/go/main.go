@@ -52,17 +52,21 @@ func connect(given settings) redis.Cmdable {
 	}
 	if strings.HasSuffix(given.Client, "-cluster") {
 		db := redis.NewClusterClient(&redis.ClusterOptions{
-			Addrs:        nodes,
-			MaxRedirects: 10,
-			Username:     username,
-			Password:     password,
-			TLSConfig:    tlsConfig,
+			Addrs:                      nodes,
+			MaxRedirects:               10,
+			ReadTimeout:                time.Second,
+			ClusterStateReloadInterval: 5 * time.Second,
+			Username:                   username,
+			Password:                   password,
+			TLSConfig:                  tlsConfig,
 		})
 		return db
 	}
 	db := redis.NewFailoverClient(&redis.FailoverOptions{
 		MasterName:       "mymaster",
 		SentinelAddrs:    nodes,
+		ReadTimeout:      time.Second,
+		DialTimeout:      30 * time.Second,
 		SentinelUsername: username,
 		SentinelPassword: password,
 		Username:         username,

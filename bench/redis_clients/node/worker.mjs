@@ -14,22 +14,29 @@ function readLogin({ username, password, ca }) {
   return login;
 }
 
-async function connectToSentinel(login) {
+function withTimeouts(login) {
+  const socket = { ...login.socket, socketTimeout: 3000, reconnectStrategy: () => 100 };
+  const options = { ...login, socket, pingInterval: 1000 };
+  return options;
+}
+
+async function connectToSentinel(options) {
   const db = createSentinel({
     name: "mymaster",
     sentinelRootNodes: nodes,
-    sentinelClientOptions: login,
-    nodeClientOptions: login,
+    sentinelClientOptions: options,
+    nodeClientOptions: options,
+    scanInterval: 10000,
   });
   db.on("error", console.error);
   await db.connect();
   return db;
 }
 
-async function connectToCluster(login) {
+async function connectToCluster(options) {
   const db = createCluster({
     rootNodes: nodes.map((socket) => ({ socket })),
-    defaults: login,
+    defaults: options,
     topologyRefreshOnReconnectionAttemptStrategy: 1,
   });
   db.on("error", console.error);
@@ -38,7 +45,7 @@ async function connectToCluster(login) {
 }
 
 const connect = settings.client.endsWith("-cluster") ? connectToCluster : connectToSentinel;
-const db = await connect(settings.login ? readLogin(settings.login) : {});
+const db = await connect(withTimeouts(settings.login ? readLogin(settings.login) : {}));
 const msSince = (began) => Math.floor(performance.now() - began);
 let hasEnded = false;
 process.stdin.on("end", () => (hasEnded = true)).resume();

@@ -12,6 +12,7 @@ from kvclient._admin.confirmations import ChangeResult, make_and_confirm
 from kvclient._admin.existing_keyspaces import create_unless_exists
 from kvclient._admin.plans import Plan
 from kvclient._admin.transfers import Transfers
+from kvclient._calls.call_hook import CallKind
 from kvclient._calls.connection import Connection
 from kvproto import kv_pb2 as pb
 
@@ -114,7 +115,10 @@ class AdminApi:
             return self._make(*changes, timeout=timeout)
         given = change_requests.given_settings(wanted, **others)
         return self._connection.call(
-            lambda cluster, left_s: create_unless_exists(cluster, changes, given, left_s), timeout
+            lambda cluster, left_s: create_unless_exists(cluster, changes, given, left_s),
+            timeout,
+            name="create_keyspace",
+            kind=CallKind.CHANGE,
         )
 
     def alter_keyspace(
@@ -228,7 +232,9 @@ class AdminApi:
         """
         changes = plans.changes_of(wanted)
         return self._connection.call(
-            lambda cluster, left_s: plans.request_plan(cluster, changes, left_s), timeout
+            lambda cluster, left_s: plans.request_plan(cluster, changes, left_s),
+            timeout,
+            name="plan",
         )
 
     def change(self, wanted: Plan | str, *, timeout: float | None = None) -> ChangeResult:
@@ -272,6 +278,7 @@ class AdminApi:
         self._connection.call(
             lambda cluster, left_s: outcomes.wait_changed(cluster, made, left_s),
             timeout,
+            name="wait_changed",
             default_s=CHANGE_TIMEOUT_S,
         )
 
@@ -288,9 +295,12 @@ class AdminApi:
         Raises:
             Unavailable: No node responded.
         """
-        return self._connection.call(plans.transfers, timeout, default_s=ANSWER_S)
+        return self._connection.call(plans.transfers, timeout, name="transfers", default_s=ANSWER_S)
 
     def _make(self, *wanted: pb.Change, timeout: float | None, epoch: int = 0) -> ChangeResult:
         return self._connection.call(
-            lambda cluster, left_s: make_and_confirm(cluster, wanted, left_s, epoch=epoch), timeout
+            lambda cluster, left_s: make_and_confirm(cluster, wanted, left_s, epoch=epoch),
+            timeout,
+            name="change",
+            kind=CallKind.CHANGE,
         )

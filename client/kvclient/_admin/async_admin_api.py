@@ -12,6 +12,7 @@ from kvclient._admin.existing_keyspaces import create_unless_exists
 from kvclient._admin.plans import Plan
 from kvclient._admin.transfers import Transfers
 from kvclient._calls.async_connection import AsyncConnection
+from kvclient._calls.call_hook import CallKind
 from kvproto import kv_pb2 as pb
 
 CHANGE_TIMEOUT_S = 600.0
@@ -113,7 +114,10 @@ class AsyncAdminApi:
             return await self._make(*changes, timeout=timeout)
         given = change_requests.given_settings(wanted, **others)
         return await self._connection.call(
-            lambda cluster, left_s: create_unless_exists(cluster, changes, given, left_s), timeout
+            lambda cluster, left_s: create_unless_exists(cluster, changes, given, left_s),
+            timeout,
+            name="create_keyspace",
+            kind=CallKind.CHANGE,
         )
 
     async def alter_keyspace(
@@ -227,7 +231,9 @@ class AsyncAdminApi:
         """
         changes = plans.changes_of(wanted)
         return await self._connection.call(
-            lambda cluster, left_s: plans.request_plan(cluster, changes, left_s), timeout
+            lambda cluster, left_s: plans.request_plan(cluster, changes, left_s),
+            timeout,
+            name="plan",
         )
 
     async def change(self, wanted: Plan | str, *, timeout: float | None = None) -> ChangeResult:
@@ -271,6 +277,7 @@ class AsyncAdminApi:
         await self._connection.call(
             lambda cluster, left_s: outcomes.wait_changed(cluster, made, left_s),
             timeout,
+            name="wait_changed",
             default_s=CHANGE_TIMEOUT_S,
         )
 
@@ -287,11 +294,16 @@ class AsyncAdminApi:
         Raises:
             Unavailable: No node responded.
         """
-        return await self._connection.call(plans.transfers, timeout, default_s=ANSWER_S)
+        return await self._connection.call(
+            plans.transfers, timeout, name="transfers", default_s=ANSWER_S
+        )
 
     async def _make(
         self, *wanted: pb.Change, timeout: float | None, epoch: int = 0
     ) -> ChangeResult:
         return await self._connection.call(
-            lambda cluster, left_s: make_and_confirm(cluster, wanted, left_s, epoch=epoch), timeout
+            lambda cluster, left_s: make_and_confirm(cluster, wanted, left_s, epoch=epoch),
+            timeout,
+            name="change",
+            kind=CallKind.CHANGE,
         )

@@ -34,7 +34,7 @@ class AsyncConvergenceApi:
         Raises:
             KVError: The client could not connect, or the cluster rejected its credentials.
         """
-        return await self._connection.call(fetch_hints, timeout, default_s=ANSWER_S)
+        return await self._connection.call(fetch_hints, timeout, name="hints", default_s=ANSWER_S)
 
     async def convergence(self, *, timeout: float = ANSWER_S) -> Convergence:
         """Report why the replicas have not converged yet.
@@ -50,7 +50,9 @@ class AsyncConvergenceApi:
         Raises:
             KVError: The client could not connect, or the cluster rejected its credentials.
         """
-        return await self._connection.call(fetch_convergence, timeout, default_s=ANSWER_S)
+        return await self._connection.call(
+            fetch_convergence, timeout, name="convergence", default_s=ANSWER_S
+        )
 
     async def wait_converged(
         self, timeout: float = CONVERGE_TIMEOUT_S, *, watch: Watch | None = None
@@ -72,5 +74,6 @@ class AsyncConvergenceApi:
         await self._connection.call(
             lambda cluster, left_s: poll_until_converged(cluster, left_s, watch),
             timeout,
+            name="wait_converged",
             default_s=CONVERGE_TIMEOUT_S,
         )

@@ -52,7 +52,9 @@ class AsyncStatusApi:
             Unavailable: No node responded.
             Unauthenticated: The cluster rejected the credentials.
         """
-        return await self._connection.call(lambda cluster, left_s: cluster.ping(left_s), timeout)
+        return await self._connection.call(
+            lambda cluster, left_s: cluster.ping(left_s), timeout, name="ping"
+        )
 
     async def status(self, *, timeout: float = STATUS_TIMEOUT_S) -> dict[str, Status | None]:
         """Request the status of every node.
@@ -69,6 +71,7 @@ class AsyncStatusApi:
         return await self._connection.call(
             lambda cluster, left_s: cluster.status(left_s),
             timeout,
+            name="status",
             default_s=STATUS_TIMEOUT_S,
             is_status=True,
         )
@@ -96,5 +99,7 @@ class AsyncStatusApi:
             Unavailable: No node responded.
         """
         return await self._connection.call(
-            lambda cluster, left_s: cluster.conflicts(keyspace or "", state or "", left_s), timeout
+            lambda cluster, left_s: cluster.conflicts(keyspace or "", state or "", left_s),
+            timeout,
+            name="conflicts",
         )

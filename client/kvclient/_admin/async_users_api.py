@@ -6,6 +6,7 @@ from __future__ import annotations
 from kvclient._admin.confirmations import ChangeResult, make_and_confirm
 from kvclient._admin.users import Rights, User, fetch_users, user_settings
 from kvclient._calls.async_connection import AsyncConnection
+from kvclient._calls.call_hook import CallKind
 from kvproto import kv_pb2 as pb
 
 
@@ -28,7 +29,7 @@ class AsyncUsersApi:
             PermissionDenied: The caller is not an administrator.
             KVError: Any other failure.
         """
-        return await self._connection.call(fetch_users, timeout)
+        return await self._connection.call(fetch_users, timeout, name="users")
 
     async def create_user(
         self,
@@ -111,5 +112,8 @@ class AsyncUsersApi:
 
     async def _change(self, wanted: pb.Change, timeout: float | None) -> ChangeResult:
         return await self._connection.call(
-            lambda cluster, left_s: make_and_confirm(cluster, (wanted,), left_s), timeout
+            lambda cluster, left_s: make_and_confirm(cluster, (wanted,), left_s),
+            timeout,
+            name="change",
+            kind=CallKind.CHANGE,
         )

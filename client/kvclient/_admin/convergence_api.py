@@ -35,7 +35,7 @@ class ConvergenceApi:
         Raises:
             KVError: The client could not connect, or the cluster rejected its credentials.
         """
-        return self._connection.call(fetch_hints, timeout, default_s=ANSWER_S)
+        return self._connection.call(fetch_hints, timeout, name="hints", default_s=ANSWER_S)
 
     def convergence(self, *, timeout: float = ANSWER_S) -> Convergence:
         """Report why the replicas have not converged yet.
@@ -51,7 +51,9 @@ class ConvergenceApi:
         Raises:
             KVError: The client could not connect, or the cluster rejected its credentials.
         """
-        return self._connection.call(fetch_convergence, timeout, default_s=ANSWER_S)
+        return self._connection.call(
+            fetch_convergence, timeout, name="convergence", default_s=ANSWER_S
+        )
 
     def wait_converged(
         self, timeout: float = CONVERGE_TIMEOUT_S, *, watch: Watch | None = None
@@ -73,5 +75,6 @@ class ConvergenceApi:
         self._connection.call(
             lambda cluster, left_s: poll_until_converged(cluster, left_s, watch),
             timeout,
+            name="wait_converged",
             default_s=CONVERGE_TIMEOUT_S,
         )

@@ -53,7 +53,9 @@ class StatusApi:
             Unavailable: No node responded.
             Unauthenticated: The cluster rejected the credentials.
         """
-        return self._connection.call(lambda cluster, left_s: cluster.ping(left_s), timeout)
+        return self._connection.call(
+            lambda cluster, left_s: cluster.ping(left_s), timeout, name="ping"
+        )
 
     def status(self, *, timeout: float = STATUS_TIMEOUT_S) -> dict[str, Status | None]:
         """Request the status of every node.
@@ -70,6 +72,7 @@ class StatusApi:
         return self._connection.call(
             lambda cluster, left_s: cluster.status(left_s),
             timeout,
+            name="status",
             default_s=STATUS_TIMEOUT_S,
             is_status=True,
         )
@@ -97,5 +100,7 @@ class StatusApi:
             Unavailable: No node responded.
         """
         return self._connection.call(
-            lambda cluster, left_s: cluster.conflicts(keyspace or "", state or "", left_s), timeout
+            lambda cluster, left_s: cluster.conflicts(keyspace or "", state or "", left_s),
+            timeout,
+            name="conflicts",
         )

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from kvclient._admin.confirmations import ChangeResult, make_and_confirm
 from kvclient._admin.users import Rights, User, fetch_users, user_settings
+from kvclient._calls.call_hook import CallKind
 from kvclient._calls.connection import Connection
 from kvproto import kv_pb2 as pb
 
@@ -29,7 +30,7 @@ class UsersApi:
             PermissionDenied: The caller is not an administrator.
             KVError: Any other failure.
         """
-        return self._connection.call(fetch_users, timeout)
+        return self._connection.call(fetch_users, timeout, name="users")
 
     def create_user(
         self,
@@ -108,5 +109,8 @@ class UsersApi:
 
     def _change(self, wanted: pb.Change, timeout: float | None) -> ChangeResult:
         return self._connection.call(
-            lambda cluster, left_s: make_and_confirm(cluster, (wanted,), left_s), timeout
+            lambda cluster, left_s: make_and_confirm(cluster, (wanted,), left_s),
+            timeout,
+            name="change",
+            kind=CallKind.CHANGE,
         )

@@ -24,17 +24,19 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from hashlib import blake2b
 from typing import Generic
 
 from kvclient._api.async_lease import AsyncLease
+from kvclient._api.async_regional_lock import AsyncRegionalLock
 from kvclient._base.background import AsyncRepeater
 from kvclient._base.key_names import Entry, Name
 from kvclient._base.ttl import ExpiresAt, Lifetime
 from kvclient._calls import responses, validation
 from kvclient._calls.async_connection import AsyncConnection
 from kvclient._calls.computations import CacheKey, is_computing
+from kvclient._calls.first_fills import is_stored
 from kvclient._calls.formats import Format, T
 from kvclient._calls.lock_state import LockState
 from kvclient._routing.conditional import ConditionalOperation
@@ -54,7 +56,6 @@ from kvclient.errors import (
     Unavailable,
 )
 from kvproto.formats.fills import fill_id
-from kvproto.formats.reasons import Reason
 from kvproto.formats.reserved import CACHE_LOCK_DIGITS, CACHE_LOCK_SUFFIX
 from kvproto.formats.timestamps import LOGICAL_BITS, ms_of_hlc
 from kvproto.process.real_time import since_boot
@@ -73,14 +74,14 @@ def _now() -> float:
     return since_boot()
 
 
-def _lock_name(name: Name) -> Entry:
+def _lock_name(name: Name, region: str = "") -> Entry:
     """Return the name of a key's lock, which nodes recognize and hide.
 
     It is in a collection of its own, whose name begins like the key or its collection, so a right
-    for a prefix covers both.
+    for a prefix covers both. With a `region`, it is that region's own lock.
     """
     collection, key = (b"", name) if isinstance(name, bytes) else (name.collection, name.key)
-    digest = blake2b(repr((collection, key)).encode(), digest_size=CACHE_LOCK_DIGITS // 2)
+    digest = blake2b(f"{(collection, key)!r}{region}".encode(), digest_size=CACHE_LOCK_DIGITS // 2)
     prefix = (collection or key)[: KEY_BYTES - len(CACHE_LOCK_SUFFIX) - CACHE_LOCK_DIGITS]
     return Entry(prefix + CACHE_LOCK_SUFFIX, digest.hexdigest().encode())
 
@@ -133,6 +134,7 @@ class _AsyncComputeLock(AsyncLease):
         super().__init__(
             connection, keyspace, name, None, ttl=ttl_s, wait=0, renew=True, timeout=timeout
         )
+        self._is_in_block = True  # It is released before `get_or_set` returns.
         self._budget = budget
         self._was_removed = False
         """Whether the lock vanished before its lease ended, as it does in a flush."""
@@ -188,7 +190,7 @@ class AsyncCacheMiss(Generic[T]):
         self._budget = _Budget(timeout_s)
         self.holders: set[bytes] = set()
         """The other callers that were seen to hold the lock."""
-        self._lock: _AsyncComputeLock | None = None
+        self._lock: _AsyncComputeLock | AsyncRegionalLock | None = None
         self._watcher: AsyncRepeater | None = None
         self.may_store = False
         """Whether the latest `read` has found the key absent, and no write has been seen since."""
@@ -249,9 +251,7 @@ class AsyncCacheMiss(Generic[T]):
 
     async def must_wait(self, lease_s: float) -> bool:
         """Try to take the lock, and return whether another caller holds it."""
-        lock = _AsyncComputeLock(
-            self._connection, self._keyspace, self._name, lease_s, self._budget
-        )
+        lock = self._new_lock(lease_s)
         with _optional("lock"):
             try:
                 self._lock = await lock.acquire()
@@ -259,6 +259,18 @@ class AsyncCacheMiss(Generic[T]):
                 self.holders.update(filter(None, [lock.holder]))
                 return True
         return False
+
+    def _new_lock(self, lease_s: float) -> _AsyncComputeLock | AsyncRegionalLock:
+        connection, keyspace, budget = self._connection, self._keyspace, self._budget
+        if not (region := connection.local_region(keyspace)):
+            return _AsyncComputeLock(connection, keyspace, self._name, lease_s, budget)
+
+        def request() -> AbstractContextManager[float]:
+            kept_s = 0 if self.has_lock else (1 - _LOCK_SHARE) * budget.timeout_s
+            return budget.request(kept_s=kept_s)
+
+        name = _lock_name(self._name, region)
+        return AsyncRegionalLock(connection, keyspace, name, lease_s, request)
 
     @property
     def has_lock(self) -> bool:
@@ -343,8 +355,7 @@ class AsyncCacheMiss(Generic[T]):
         fill.generation = self._generation
         with self._budget.request() as timeout_s:
             await self._connection.finish(fill, timeout_s, self._session)
-            if fill.error is not None and fill.error.reason is not Reason.FILL_INVALIDATED:
-                responses.require_answer(fill)
+            is_stored(fill)  # A failure counts against the budget.
         return fill
 
     async def close(self) -> None:

@@ -179,6 +179,7 @@ class AsyncConditional(KeyspaceView[AsyncConnection]):
         wait: float | timedelta = 30,
         *,
         renew: bool = True,
+        ticket: str | None = None,
         timeout: float | None = None,
     ) -> AsyncLease:
         """Return a lease on a lock, to be used as `async with db.lock(key) as lease`.
@@ -195,6 +196,8 @@ class AsyncConditional(KeyspaceView[AsyncConnection]):
                 `math.inf` there is no limit. It does not cut a request short; `timeout` does.
             renew: Renew the lease in the background, each time a third of its TTL has passed.
                 Renewal stops if the lease is garbage-collected or the client is closed.
+            ticket: From the holder's `hand_over`. The lease then takes the lock over without
+                waiting, or raises LockLost if it has expired or the ticket has been used.
             timeout: Seconds for each request. Defaults to the client's timeout.
 
         Returns:
@@ -211,6 +214,7 @@ class AsyncConditional(KeyspaceView[AsyncConnection]):
             ttl=ttl,
             wait=wait,
             renew=renew,
+            ticket=ticket,
             timeout=timeout,
         )
 

@@ -45,15 +45,13 @@ class AsyncCounters(KeyspaceView[AsyncConnection]):
 
         Raises:
             InvalidRequest: The key holds a value that is not an integer, or `by` is too large.
-            Uncertain: The increment may still be applied. Do not repeat it.
+            Uncertain: The increment may have been applied. Do not repeat it, but call the error's
+                `resolve`, which counts it once.
             KVError: Any other failure. The counter is unchanged.
         """
         operation = validation.increment(self._name, key, by, ttl=ttl, collection=self._collection)
         await self._connection.finish(operation, timeout, self._session)
-        if isinstance(operation.error, Uncertain):
-            unrepeatable(operation.error)
-        require_answer(operation)
-        return int(operation.shown)
+        return self._connection.result(self._session, operation, _new_count_of)
 
     async def decr(
         self, key: Key, by: int = 1, *, ttl: TTL = None, timeout: float | None = None
@@ -72,7 +70,8 @@ class AsyncCounters(KeyspaceView[AsyncConnection]):
 
         Raises:
             InvalidRequest: The key holds a value that is not an integer, or `by` is too large.
-            Uncertain: The decrement may still be applied. Do not repeat it.
+            Uncertain: The decrement may have been applied. Do not repeat it, but call the error's
+                `resolve`, which counts it once.
             KVError: Any other failure. The counter is unchanged.
         """
         return await self.incr(key, -validation.amount(by), ttl=ttl, timeout=timeout)
@@ -106,6 +105,13 @@ class AsyncCounters(KeyspaceView[AsyncConnection]):
         )
         await self._connection.finish(operation, timeout, self._session)
         return _count_of(operation)
+
+
+def _new_count_of(increment: Operation) -> int:
+    if isinstance(increment.error, Uncertain):
+        unrepeatable(increment.error)
+    require_answer(increment)
+    return int(increment.shown)
 
 
 def _count_of(operation: Operation) -> int:

@@ -16,6 +16,7 @@ from kvclient._api.async_expiry import AsyncExpiry
 from kvclient._api.async_update_queue import AsyncUpdateTurn
 from kvclient._api.mixins import AsyncItemAccess
 from kvclient._base.advice import hide_catch_alls, wrong_put
+from kvclient._base.sources import AsyncSource, async_chunks
 from kvclient._base.ttl import TTL
 from kvclient._calls import large_values, responses, validation
 from kvclient._calls.async_connection_base import LEAST_S
@@ -27,12 +28,14 @@ from kvclient._calls.scan_position import ScanPosition, Watch
 from kvclient._calls.update_loop import (
     Change,
     Merge,
+    ResultT,
     merged_value,
     put_keeping_ttl,
     require_merged,
     updated,
 )
 from kvclient._calls.validation import Items, Key, Value
+from kvclient._routing.operation import Operation
 from kvclient.errors import MultipleValues, Uncertain, WrongType, unrepeatable
 from kvclient.results import Record, Row, WriteResult
 from kvproto import kv_pb2 as pb
@@ -223,7 +226,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             The write's context and timestamp, and the nodes that acknowledged it.
 
         Raises:
-            Uncertain: The write may or may not have been applied.
+            Uncertain: The write may have been applied. The error's `resolve` completes it.
             KVError: Any other failure. Nothing was written.
         """
         if extra or unknown:
@@ -243,7 +246,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             await self._connection.finish_steps(steps, timeout, self._session, as_stored=True)
         else:
             await self._connection.finish(operation, timeout, self._session)
-        return responses.write_of(operation, self._connection.names)
+        return self._connection.write_result(self._session, operation)
 
     async def delete(
         self,
@@ -269,7 +272,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             The tombstone's context and timestamp, and the nodes that acknowledged it.
 
         Raises:
-            Uncertain: The delete may or may not have been applied.
+            Uncertain: The delete may have been applied. The error's `resolve` completes it.
             KVError: Any other failure. Nothing was deleted.
         """
         operation = validation.delete(
@@ -281,7 +284,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             collection=self._collection,
         )
         await self._connection.finish(operation, timeout, self._session)
-        return responses.write_of(operation, self._connection.names)
+        return self._connection.write_result(self._session, operation)
 
     async def update(
         self,
@@ -323,7 +326,8 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             The value that the key has in the end, or None if it is absent.
 
         Raises:
-            Uncertain: The change may have been applied, and may still have siblings.
+            Uncertain: The change may have been applied, and may still have siblings. The error's
+                `resolve` completes it without calling `change` again.
             KVError: Any other failure. Nothing was written.
         """
         steps = updated(
@@ -336,6 +340,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             keep_ttl=keep_ttl,
             consistency=consistency,
             collection=self._collection,
+            make_resolvable=partial(self._connection.make_resolvable, self._session),
         )
         name = (id(self._connection), self._name, self._collection, validation.key_bytes(key))
         try:
@@ -350,7 +355,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
 
     async def put_many(
         self,
-        items: Items,
+        items: Items | AsyncSource[tuple[Key, Value]],
         *,
         ttl: TTL = None,
         w: int | None = None,
@@ -372,22 +377,18 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
 
         Raises:
             PartialFailure: Some writes failed, for example because a value is too large for the
-                nodes. `results` has each key's result or error.
+                nodes. `results` has each key's result or error. Each Uncertain can be resolved.
             TypeError: A key or value has the wrong type.
             InvalidRequest: A key or TTL is invalid, or `w` is out of range. After this error or a
                 TypeError nothing was written, except possibly earlier items of an iterator.
         """
-        puts = validation.puts(
-            self._name, items, w, consistency=consistency, ttl=ttl, collection=self._collection
-        )
-        results = BatchResults(lambda put: responses.write_of(put, self._connection.names))
-        async for part in self._connection.finish_all(puts, timeout, self._session):
-            results.take(part)
-        return results.all()
+        puts = partial(validation.puts, self._name, w=w, consistency=consistency, ttl=ttl)
+        convert = partial(self._connection.write_result, self._session)
+        return await self._batch(puts, items, convert, timeout)
 
     async def delete_many(
         self,
-        keys: Iterable[Key],
+        keys: AsyncSource[Key],
         *,
         w: int | None = None,
         consistency: str | None = None,
@@ -396,7 +397,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
         """Delete many keys. Each delete succeeds or fails by itself; an absent key is no error.
 
         Args:
-            keys: A synchronous iterable of any length, such as a list or a generator.
+            keys: An iterable of any length, such as a list or the result of `keys`.
             w: Acknowledgements to wait for. Defaults to the keyspace's w.
             consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole batch. By default each key has the client's timeout,
@@ -406,22 +407,19 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             The result of each delete, in the order of `keys`.
 
         Raises:
-            PartialFailure: Some deletes failed. `results` has each key's result or error.
+            PartialFailure: Some deletes failed. `results` has each key's result or error. Each
+                Uncertain can be resolved.
             TypeError: `keys` is a single key, or contains something that is not a key.
             InvalidRequest: A key is empty or too long, or `w` is out of range. After this error or
                 a TypeError nothing was deleted, except earlier keys of an iterator.
         """
-        deletes = validation.deletes(
-            self._name, keys, w, consistency=consistency, collection=self._collection
-        )
-        results = BatchResults(lambda delete: responses.write_of(delete, self._connection.names))
-        async for part in self._connection.finish_all(deletes, timeout, self._session):
-            results.take(part)
-        return results.all()
+        deletes = partial(validation.deletes, self._name, w=w, consistency=consistency)
+        convert = partial(self._connection.write_result, self._session)
+        return await self._batch(deletes, keys, convert, timeout)
 
     async def get_many(
         self,
-        keys: Iterable[Key],
+        keys: AsyncSource[Key],
         *,
         r: int | None = None,
         consistency: str | None = None,
@@ -430,7 +428,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
         """Read the values of many keys. Each read succeeds or fails by itself.
 
         Args:
-            keys: A synchronous iterable of any length, such as a list or a generator.
+            keys: An iterable of any length, such as a list or the result of `keys`.
             r: Replicas that must answer. Defaults to the keyspace's r.
             consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole batch. By default each key has the client's timeout,
@@ -444,12 +442,24 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             TypeError: `keys` is a single key, or contains something that is not a key.
             InvalidRequest: A key is empty or too long, or `r` is out of range.
         """
-        gets = validation.gets(
-            self._name, keys, r, consistency=consistency, collection=self._collection
-        )
-        results = BatchResults(responses.value_of)
-        async for part in self._connection.finish_all(gets, timeout, self._session):
-            results.take(part)
+        gets = partial(validation.gets, self._name, r=r, consistency=consistency)
+        return await self._batch(gets, keys, responses.value_of, timeout)
+
+    async def _batch(
+        self,
+        operations_of: Callable[..., Iterable[tuple[Key, Operation]]],
+        source: object,
+        convert: Callable[[Operation], ResultT],
+        timeout: float | None,
+    ) -> list[ResultT]:
+        """Run the operations for a source's items. An explicit timeout is for all of them."""
+        results = BatchResults(convert)
+        ends_at = monotonic() + validation.timeout_seconds(timeout, self._connection.timeout_s)
+        async for chunk in async_chunks(source):
+            operations = operations_of(chunk, collection=self._collection)
+            left_s = None if timeout is None else max(LEAST_S, ends_at - monotonic())
+            async for part in self._connection.finish_all(operations, left_s, self._session):
+                results.take(part)
         return results.all()
 
     def rows(
@@ -556,7 +566,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
         if value is None and not self._collection:
             again = partial(replacing_value, self._name, entry.key)
             with suppress(WrongType):
-                return await self._connection.call(again, timeout)
+                return await self._connection.call(again, timeout, name="get", keys=[entry.key])
         return value
 
     async def _count_of(

@@ -9,16 +9,17 @@ in `formats`. The subclasses that add listings are next to the classes that they
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from datetime import timedelta
 from functools import partial
 from types import EllipsisType
-from typing import Never, overload
+from typing import Any, Never, overload
 
 from kvclient._api.async_keys import AsyncKeys
 from kvclient._api.mixins import AsyncTypedItemAccess
 from kvclient._base.advice import hide_catch_alls, wrong_put
 from kvclient._base.background import AsyncCompute
+from kvclient._base.sources import AsyncSource, async_collected, async_converted
 from kvclient._base.ttl import TTL
 from kvclient._calls.async_connection_base import LEAST_S
 from kvclient._calls.formats import Format, T, TypedItems, key_list
@@ -184,7 +185,7 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
         Raises:
             TypeError: The format cannot represent a value of this type.
             InvalidRequest: The value cannot be encoded (NaN, a lone surrogate) or is too large.
-            Uncertain: The write may or may not have been applied.
+            Uncertain: The write may have been applied. The error's `resolve` completes it.
             KVError: Any other failure. Nothing was written.
         """
         if extra or unknown:
@@ -241,10 +242,12 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
         Raises:
             DecodeError: The stored value is not in the view's format. Nothing was written.
             TypeError: `change` or `merge` returned a value that the format cannot represent.
-            Uncertain: The change may have been applied, and may still have siblings.
+            Uncertain: The change may have been applied, and may still have siblings. The error's
+                `resolve` completes it without calling `change` again.
             KVError: Any other failure. Nothing was written.
         """
-        stored = await self._raw.update(
+        update = partial(
+            self._raw.update,
             key,
             self._format.encode_change(key, change),
             merge=self._format.encode_merge(key, merge),
@@ -252,8 +255,22 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
             ttl=ttl,
             keep_ttl=keep_ttl,
             consistency=consistency,
-            timeout=timeout,
         )
+        return await self._update(key, lambda left_s: update(timeout=left_s), timeout)
+
+    async def _update(
+        self,
+        key: Key,
+        update: Callable[[float | None], Awaitable[bytes | None]],
+        timeout: float | None,
+    ) -> T | None:
+        """Run an update or its `resolve`, and decode the result."""
+        try:
+            stored = await update(timeout)
+        except Uncertain as error:
+            if error.resolver is not None:
+                error.resolver = partial(self._update, key, error.resolver)
+            raise
         return self._format.decode_updated(key, stored)
 
     async def put_if(
@@ -419,7 +436,7 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
 
     async def put_many(
         self,
-        items: TypedItems[T],
+        items: TypedItems[T] | AsyncSource[tuple[Key, T]],
         *,
         ttl: TTL = None,
         w: int | None = None,
@@ -439,18 +456,20 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
             The result of each write, in the order of `items`.
 
         Raises:
-            PartialFailure: Some writes failed. `results` has each key's result or error.
+            PartialFailure: Some writes failed. `results` has each key's result or error. Each
+                Uncertain can be resolved.
             TypeError: The format cannot represent a value of this type.
             InvalidRequest: A key or value is invalid. After this error or a TypeError nothing was
                 written, except earlier items of an iterator.
         """
+        encoded: Any = async_converted(self._format.encode_items, items)
         return await self._raw.put_many(
-            self._format.encode_items(items), ttl=ttl, w=w, consistency=consistency, timeout=timeout
+            encoded, ttl=ttl, w=w, consistency=consistency, timeout=timeout
         )
 
     async def get_many(
         self,
-        keys: Iterable[Key],
+        keys: AsyncSource[Key],
         *,
         default: T | None = None,
         r: int | None = None,
@@ -473,7 +492,7 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
             PartialFailure: Some keys could not be read or decoded. `results` has each key's
                 decoded value or error.
         """
-        keys = key_list(keys)
+        keys = key_list(await async_collected(keys))
         try:
             stored = await self._raw.get_many(keys, r=r, consistency=consistency, timeout=timeout)
         except PartialFailure as failure:

@@ -18,7 +18,7 @@ from typing import TypeVar
 
 from kvclient._api.cache_store import TRANSIENT, CacheStore
 from kvclient._base.background import Repeater
-from kvclient._base.forks import ForkAware, notice_fork, survive
+from kvclient._base.forks import ForkAware, forks_unsafely, notice_fork, survive
 from kvclient._base.threads import map_concurrently
 from kvclient.errors import KVError
 
@@ -53,12 +53,19 @@ class CacheBreaker(ForkAware):
         except TRANSIENT as error:
             self._has_read_failed |= is_read
             if self._probing.acquire(blocking=False):
-                try:
-                    Repeater(self._probe, 0, name="kvclient cache probe")
-                except RuntimeError:  # No thread can start, as in some exit handlers.
+                if not self._start_probing():
                     self._probing.release()
                 log.warning("the cache %s ignores a failure: %s", self._store.keyspace, error)
             return fallback
+
+    def _start_probing(self) -> bool:
+        if forks_unsafely():
+            return False
+        try:
+            Repeater(self._probe, 0, name="kvclient cache probe")
+        except RuntimeError:  # No thread can start, as in some exit handlers.
+            return False
+        return True
 
     def _probe(self) -> float | None:
         is_down = False

@@ -5,7 +5,7 @@ Plain puts would make the conditional ones inexact, so every write here is decid
 are plain gets, which see every such write that has succeeded.
 
 Invariants:
-- No key gets a plain write.
+- No key gets a plain write, except in the subclass of `kvclient._api.local_cache_store`.
 - A write takes effect at most once, however often it is retried.
 - A failure is raised, and is never returned as an absent key.
 - A value that the nodes refuse, as they do one that is too large, is left out of the cache together
@@ -27,9 +27,11 @@ from typing import TypeVar
 from kvclient._api.client import Client
 from kvclient._base.forks import ForkAware, notice_fork, survive
 from kvclient._base.threads import map_concurrently
-from kvclient._calls import conditions
+from kvclient._calls import conditions, responses, validation
 from kvclient._calls.connection_base import LEAST_S
+from kvclient._calls.first_fills import fill_after, is_stored
 from kvclient._routing.conditional import ConditionalOperation
+from kvclient._routing.operation import Operation
 from kvclient.errors import (
     ClusterReplaced,
     ConditionFailed,
@@ -54,14 +56,14 @@ _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.005, 0.25
 _CONCURRENT_WRITES = 16
 _KEYS_PER_STEP = 1_000
 """The number of keys that `clear` lists before it deletes them."""
-_INTEGER = re.compile(rb"-?\d+")
+INTEGER = re.compile(rb"-?\d+")
 
 TRANSIENT = (Overloaded, Timeout, Unavailable, Uncertain)
 """The errors of a cluster that cannot serve a request at the moment."""
 
 
-class _PaxosClient(Client):
-    """A client with the conditional writes that the public API has no call for."""
+class CacheClient(Client):
+    """A client with the writes that the public API has no call for."""
 
     @property
     def has_connected(self) -> bool:
@@ -86,9 +88,26 @@ class _PaxosClient(Client):
         operation = conditions.put(self._name, self._full_name(key), request, b"", ttl)
         return self._write_conditionally(operation, _sum_of, timeout)
 
+    def fill_if_absent(self, key: bytes, value: bytes, ttl: float, timeout: float) -> int:
+        """Store a value without Paxos, or raise ConditionFailed if the key has or gets another."""
+        deadline, connection = monotonic() + timeout, self._connection
+        get = validation.get(self._name, key, None)
+        connection.finish(get, timeout, None)
+        if responses.value_of(get) is not None:
+            raise ConditionFailed("the key exists", version=get.timestamp)
+        fill = fill_after(get, value, validation.ttl_milliseconds(ttl), connection)
+        connection.finish(fill, max(LEAST_S, deadline - monotonic()), None)
+        return connection.result(None, fill, _timestamp_of)
+
     def has_expired(self, found: Latest[bytes]) -> bool:
         """Return whether a value's expiry has passed by the cluster's time."""
         return 0 < found.expires_ms <= self._connection.wall_ms()
+
+
+def _timestamp_of(fill: Operation) -> int:
+    if not is_stored(fill):
+        raise ConditionFailed("the key has just been written", version=fill.timestamp)
+    return fill.timestamp
 
 
 def _sum_of(operation: ConditionalOperation) -> int:
@@ -103,14 +122,18 @@ class CacheStore(ForkAware):
     Each operation on a key is retried for `timeout_s`. TTLs are in seconds, or `math.inf`.
     """
 
+    _consistency: str | None = None
+    _resolve: str | None = None
+
     def __init__(self, url: str, keyspace: str, password: str | None, timeout_s: float) -> None:
         self.keyspace = keyspace
         self._timeout_s = timeout_s
         # All users of a site would share one session, whose reads could fail in a partition.
         self._new_client = partial(
-            _PaxosClient, url, keyspace=keyspace, password=password, session=False, lazy=True
-        )
-        self._client: _PaxosClient | None = None
+            CacheClient, url, keyspace=keyspace, password=password, session=False, lazy=True,
+            consistency=self._consistency,
+        )  # fmt: skip
+        self._client: CacheClient | None = None
         self._creating = threading.Lock()
         survive(self)
 
@@ -125,7 +148,7 @@ class CacheStore(ForkAware):
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the values of the keys in order, with None for each absent key."""
 
-        def read(db: _PaxosClient, left_s: float) -> list[bytes | None]:
+        def read(db: CacheClient, left_s: float) -> list[bytes | None]:
             try:
                 return db.get_many(keys, timeout=left_s)
             except PartialFailure as failure:
@@ -136,7 +159,7 @@ class CacheStore(ForkAware):
     def set(self, key: bytes, value: bytes, ttl: float, *, required: bool = False) -> bool:
         """Store a value, and return whether the nodes have accepted it."""
         try:
-            self._retry(lambda db, left_s: db.overwrite(key, value, ttl, left_s))
+            self._retry(lambda db, left_s: self._overwrite(db, key, value, ttl, left_s))
         except InvalidRequest as error:
             if required:
                 raise
@@ -147,14 +170,12 @@ class CacheStore(ForkAware):
 
     def set_many(self, values: Mapping[bytes, bytes], ttl: float) -> list[bool]:
         """Store several values, each by itself, and return the results of `set`."""
-        return _for_each(lambda key: self.set(key, values[key], ttl), list(values))
+        return for_each(lambda key: self.set(key, values[key], ttl), list(values))
 
     def add(self, key: bytes, value: bytes, ttl: float, *, required: bool = False) -> bool:
         """Store a value if the key is absent, and return whether it was stored."""
         try:
-            return self._holds(
-                lambda db, left_s: db.put_if(key, value, absent=True, ttl=ttl, timeout=left_s)
-            )
+            return self._holds(lambda db, left_s: self._insert(db, key, value, ttl, left_s))
         except InvalidRequest as error:
             # Without a connection, the settings are at fault.
             if required or self._client is None or not self._client.has_connected:
@@ -176,9 +197,9 @@ class CacheStore(ForkAware):
         found = self._retry(lambda db, left_s: db.get_latest(key, timeout=left_s))
         if found is None:
             return False
-        is_integer = _INTEGER.fullmatch(found.value)
+        is_integer = INTEGER.fullmatch(found.value)
 
-        def rewrite(db: _PaxosClient, left_s: float) -> int:
+        def rewrite(db: CacheClient, left_s: float) -> int:
             if is_integer:
                 return db.put_if(key, found.value, equals=found.value, ttl=ttl, timeout=left_s)
             return db.put_if(key, found.value, version=found.version, ttl=ttl, timeout=left_s)
@@ -198,13 +219,13 @@ class CacheStore(ForkAware):
 
     def delete_many(self, keys: Sequence[bytes]) -> None:
         """Delete several keys, each by itself."""
-        _for_each(self.delete, keys)
+        for_each(self.delete, keys)
 
     def clear(self, prefix: bytes) -> None:
         """Delete every key with this prefix that exists throughout the call."""
 
         def list_from(
-            cursor: str | None, db: _PaxosClient, left_s: float
+            cursor: str | None, db: CacheClient, left_s: float
         ) -> tuple[list[bytes], str]:
             scan = db.keys(prefix=prefix, cursor=cursor, timeout=left_s)
             return list(islice(iter(scan), _KEYS_PER_STEP)), scan.cursor
@@ -214,7 +235,18 @@ class CacheStore(ForkAware):
             keys, cursor = self._retry(partial(list_from, cursor))
             self.delete_many(keys)
 
-    def _holds(self, write: Callable[[_PaxosClient, float], int]) -> bool:
+    def _overwrite(
+        self, db: CacheClient, key: bytes, value: bytes, ttl: float, left_s: float
+    ) -> object:
+        return db.overwrite(key, value, ttl, left_s)
+
+    def _insert(
+        self, db: CacheClient, key: bytes, value: bytes, ttl: float, left_s: float
+    ) -> object:
+        """Store a value, or raise ConditionFailed if the key exists."""
+        return db.put_if(key, value, absent=True, ttl=ttl, timeout=left_s)
+
+    def _holds(self, write: Callable[[CacheClient, float], object]) -> bool:
         """Run a conditional write, and return whether its condition held."""
         try:
             self._retry(write)
@@ -222,7 +254,7 @@ class CacheStore(ForkAware):
             return False
         return True
 
-    def _retry(self, call: Callable[[_PaxosClient, float], T]) -> T:
+    def _retry(self, call: Callable[[CacheClient, float], T]) -> T:
         """Repeat a call, which takes the seconds that are left, until it has a definite result.
 
         The client retries too, but gives up early when many of its operations fail at once, as they
@@ -257,7 +289,7 @@ class CacheStore(ForkAware):
             time.sleep(random.uniform(pause_s / 2, pause_s))
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
 
-    def _current(self) -> _PaxosClient:
+    def _current(self) -> CacheClient:
         notice_fork()
         with self._creating:
             try:
@@ -267,19 +299,25 @@ class CacheStore(ForkAware):
                 raise error.with_traceback(None) from None
             return self._client
 
-    def _discard(self, db: _PaxosClient) -> None:
+    def _discard(self, db: CacheClient) -> None:
         """Stop using a client. It closes itself once the other threads have let go of it."""
         with self._creating:
             if self._client is db:
                 self._client = None
 
-    def _create_keyspace(self, db: _PaxosClient, timeout_s: float) -> None:
+    def _create_keyspace(self, db: CacheClient, timeout_s: float) -> None:
         try:
-            db.create_keyspace(self.keyspace, sloppy=False, exist_ok=True, timeout=timeout_s)
+            db.create_keyspace(
+                self.keyspace, sloppy=False, consistency=self._consistency, resolve=self._resolve,
+                exist_ok=True, timeout=timeout_s,
+            )  # fmt: skip
         except PermissionDenied as error:
+            command = f"kvnode keyspace create {self.keyspace}"
+            if self._consistency:
+                command += f" --consistency {self._consistency} --resolve {self._resolve}"
             raise PermissionDenied(
                 f"the cache's keyspace {self.keyspace} does not exist, and this user may not "
-                f"create it; ask an administrator to run `kvnode keyspace create {self.keyspace}`"
+                f"create it; ask an administrator to run `{command}`"
             ) from error
 
 
@@ -287,6 +325,6 @@ def _warn_of_refusal(key: bytes, error: InvalidRequest) -> None:
     log.warning("the value of %r was not cached: %s", key, error)
 
 
-def _for_each(write: Callable[[bytes], T], keys: Sequence[bytes]) -> list[T]:
+def for_each(write: Callable[[bytes], T], keys: Sequence[bytes]) -> list[T]:
     """Write the keys concurrently, so that they share round trips and syncs. Stop at an error."""
     return map_concurrently(write, keys, threads=_CONCURRENT_WRITES)

@@ -57,7 +57,8 @@ class Caching(KeyspaceView[Connection]):
         Of the callers that miss at once, in any process, one computes and the others wait. If that
         one fails or dies, another takes over, and after that all compute at once. The result is not
         stored if the key is put or deleted meanwhile. A caller gets its result even if the cluster
-        is unavailable or refuses to store it.
+        is unavailable or refuses to store it. In a `local` keyspace, one caller computes in each
+        region, and none waits for another region.
 
         Args:
             key: The key, as str or bytes.

@@ -180,6 +180,7 @@ class Conditional(KeyspaceView[Connection]):
         wait: float | timedelta = 30,
         *,
         renew: bool = True,
+        ticket: str | None = None,
         timeout: float | None = None,
     ) -> Lease:
         """Return a lease on a lock, to be used as `with db.lock(key) as lease`.
@@ -196,6 +197,8 @@ class Conditional(KeyspaceView[Connection]):
                 `math.inf` there is no limit. It does not cut a request short; `timeout` does.
             renew: Renew the lease in the background, each time a third of its TTL has passed.
                 Renewal stops if the lease is garbage-collected or the client is closed.
+            ticket: From the holder's `hand_over`. The lease then takes the lock over without
+                waiting, or raises LockLost if it has expired or the ticket has been used.
             timeout: Seconds for each request. Defaults to the client's timeout.
 
         Returns:
@@ -212,6 +215,7 @@ class Conditional(KeyspaceView[Connection]):
             ttl=ttl,
             wait=wait,
             renew=renew,
+            ticket=ticket,
             timeout=timeout,
         )
 

@@ -12,19 +12,19 @@ import math
 
 from kvclient._base.ttl import TTL, ExpiresAt
 from kvclient._calls import validation
-from kvclient._calls.commands import Pipeline, request_of, seconds_of_pttl
+from kvclient._calls.commands import request_of, seconds_of_pttl
 from kvclient._calls.connection import Connection
 from kvclient._calls.keyspace_view import KeyspaceView
+from kvclient._calls.pipeline import Pipeline
 from kvclient._calls.responses import require_answer
+from kvclient._calls.update_loop import Steps
 from kvclient._calls.validation import Key
-from kvclient._routing.kinds import PEEK
+from kvclient._routing.kinds import DELETE, PEEK
 from kvclient._routing.operation import Operation
-from kvclient.errors import KVError, WrongType
+from kvclient.errors import KVError, Uncertain, WrongType
 from kvproto.formats.expiry import stored_expiry
-from kvproto.process.real_time import monotonic
 
 _NOTHING_THERE = b"0"
-_SHORTEST_TIMEOUT_S = 0.001
 
 
 class Expiry(KeyspaceView[Connection]):
@@ -54,26 +54,31 @@ class Expiry(KeyspaceView[Connection]):
             Whether the key exists.
 
         Raises:
-            Uncertain: The write may or may not have been applied.
+            Uncertain: The write may have been applied. The error's `resolve` completes it.
             KVError: Any other failure. Nothing was written.
         """
         operation = validation.touch(
             self._name, key, w, consistency=consistency, ttl=ttl, collection=self._collection
         )
-        connection, began = self._connection, monotonic()
-        connection.finish(operation, timeout, self._session)
-        require_answer(operation)
-        if operation.shown != _NOTHING_THERE:
+        return self._connection.finish_steps(self._touched(operation), timeout, self._session)
+
+    def _touched(self, touch: Operation) -> Steps[bool]:
+        connection, ttl = self._connection, touch.ttl_ms
+        yield touch
+        try:
+            require_answer(touch)
+        except Uncertain as error:
+            connection.make_resolvable(self._session, error, lambda: self._touched(touch.resumed()))
+            raise
+        if touch.shown != _NOTHING_THERE:
             return True
-        took_s = monotonic() - began
         if isinstance(ttl, ExpiresAt) and 0 < ttl.expires_ms <= connection.wall_ms():
             # The tombstone invalidates a value that `get_or_set` is computing.
-            delete = validation.delete(
-                self._name, key, w, consistency=consistency, collection=self._collection
+            delete = Operation(
+                self._name, touch.key, DELETE, quorum=touch.quorum, consistency=touch.consistency
             )
-            left_s = validation.timeout_seconds(timeout, connection.timeout_s) - took_s
-            connection.finish(delete, max(left_s, _SHORTEST_TIMEOUT_S), self._session)
-            require_answer(delete)
+            yield delete
+            return connection.result(self._session, delete, _nothing_touched)
         return False
 
     def ttl(
@@ -108,11 +113,16 @@ class Expiry(KeyspaceView[Connection]):
         self._connection.finish(operation, timeout, self._session, as_stored=True)
         if isinstance(operation.error, WrongType):
             pipeline = Pipeline(request_of(self._name, [("PTTL", key)]), repeat_writes=True)
-            (reply,) = self._connection.call(pipeline.run, timeout)
+            (reply,) = self._connection.run_pipeline(pipeline, timeout)
             if isinstance(reply, KVError):
                 raise reply
             return seconds_of_pttl(reply)
         return _seconds_left(operation, self._connection.responder_ms())
+
+
+def _nothing_touched(delete: Operation) -> bool:
+    require_answer(delete)
+    return False
 
 
 def _seconds_left(operation: Operation, wall_ms: int) -> float | None:

@@ -17,6 +17,7 @@ from kvclient._api.expiry import Expiry
 from kvclient._api.mixins import ItemAccess
 from kvclient._api.update_queue import UpdateTurn
 from kvclient._base.advice import hide_catch_alls, wrong_put
+from kvclient._base.sources import Source, chunks
 from kvclient._base.ttl import TTL
 from kvclient._calls import large_values, responses, validation
 from kvclient._calls.batches import BatchResults
@@ -28,12 +29,14 @@ from kvclient._calls.scan_position import ScanPosition, Watch
 from kvclient._calls.update_loop import (
     Change,
     Merge,
+    ResultT,
     merged_value,
     put_keeping_ttl,
     require_merged,
     updated,
 )
 from kvclient._calls.validation import Items, Key, Value
+from kvclient._routing.operation import Operation
 from kvclient.errors import MultipleValues, Uncertain, WrongType, unrepeatable
 from kvclient.results import Record, Row, WriteResult
 from kvproto import kv_pb2 as pb
@@ -224,7 +227,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             The write's context and timestamp, and the nodes that acknowledged it.
 
         Raises:
-            Uncertain: The write may or may not have been applied.
+            Uncertain: The write may have been applied. The error's `resolve` completes it.
             KVError: Any other failure. Nothing was written.
         """
         if extra or unknown:
@@ -244,7 +247,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             self._connection.finish_steps(steps, timeout, self._session, as_stored=True)
         else:
             self._connection.finish(operation, timeout, self._session)
-        return responses.write_of(operation, self._connection.names)
+        return self._connection.write_result(self._session, operation)
 
     def delete(
         self,
@@ -270,7 +273,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             The tombstone's context and timestamp, and the nodes that acknowledged it.
 
         Raises:
-            Uncertain: The delete may or may not have been applied.
+            Uncertain: The delete may have been applied. The error's `resolve` completes it.
             KVError: Any other failure. Nothing was deleted.
         """
         operation = validation.delete(
@@ -282,7 +285,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             collection=self._collection,
         )
         self._connection.finish(operation, timeout, self._session)
-        return responses.write_of(operation, self._connection.names)
+        return self._connection.write_result(self._session, operation)
 
     def update(
         self,
@@ -324,7 +327,8 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             The value that the key has in the end, or None if it is absent.
 
         Raises:
-            Uncertain: The change may have been applied, and may still have siblings.
+            Uncertain: The change may have been applied, and may still have siblings. The error's
+                `resolve` completes it without calling `change` again.
             KVError: Any other failure. Nothing was written.
         """
         steps = updated(
@@ -337,6 +341,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             keep_ttl=keep_ttl,
             consistency=consistency,
             collection=self._collection,
+            make_resolvable=partial(self._connection.make_resolvable, self._session),
         )
         name = (id(self._connection), self._name, self._collection, validation.key_bytes(key))
         try:
@@ -351,7 +356,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
 
     def put_many(
         self,
-        items: Items,
+        items: Items | Source[tuple[Key, Value]],
         *,
         ttl: TTL = None,
         w: int | None = None,
@@ -373,22 +378,18 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
 
         Raises:
             PartialFailure: Some writes failed, for example because a value is too large for the
-                nodes. `results` has each key's result or error.
+                nodes. `results` has each key's result or error. Each Uncertain can be resolved.
             TypeError: A key or value has the wrong type.
             InvalidRequest: A key or TTL is invalid, or `w` is out of range. After this error or a
                 TypeError nothing was written, except possibly earlier items of an iterator.
         """
-        puts = validation.puts(
-            self._name, items, w, consistency=consistency, ttl=ttl, collection=self._collection
-        )
-        results = BatchResults(lambda put: responses.write_of(put, self._connection.names))
-        for part in self._connection.finish_all(puts, timeout, self._session):
-            results.take(part)
-        return results.all()
+        puts = partial(validation.puts, self._name, w=w, consistency=consistency, ttl=ttl)
+        convert = partial(self._connection.write_result, self._session)
+        return self._batch(puts, items, convert, timeout)
 
     def delete_many(
         self,
-        keys: Iterable[Key],
+        keys: Source[Key],
         *,
         w: int | None = None,
         consistency: str | None = None,
@@ -397,7 +398,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
         """Delete many keys. Each delete succeeds or fails by itself; an absent key is no error.
 
         Args:
-            keys: A synchronous iterable of any length, such as a list or a generator.
+            keys: An iterable of any length, such as a list or the result of `keys`.
             w: Acknowledgements to wait for. Defaults to the keyspace's w.
             consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole batch. By default each key has the client's timeout,
@@ -407,22 +408,19 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             The result of each delete, in the order of `keys`.
 
         Raises:
-            PartialFailure: Some deletes failed. `results` has each key's result or error.
+            PartialFailure: Some deletes failed. `results` has each key's result or error. Each
+                Uncertain can be resolved.
             TypeError: `keys` is a single key, or contains something that is not a key.
             InvalidRequest: A key is empty or too long, or `w` is out of range. After this error or
                 a TypeError nothing was deleted, except earlier keys of an iterator.
         """
-        deletes = validation.deletes(
-            self._name, keys, w, consistency=consistency, collection=self._collection
-        )
-        results = BatchResults(lambda delete: responses.write_of(delete, self._connection.names))
-        for part in self._connection.finish_all(deletes, timeout, self._session):
-            results.take(part)
-        return results.all()
+        deletes = partial(validation.deletes, self._name, w=w, consistency=consistency)
+        convert = partial(self._connection.write_result, self._session)
+        return self._batch(deletes, keys, convert, timeout)
 
     def get_many(
         self,
-        keys: Iterable[Key],
+        keys: Source[Key],
         *,
         r: int | None = None,
         consistency: str | None = None,
@@ -431,7 +429,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
         """Read the values of many keys. Each read succeeds or fails by itself.
 
         Args:
-            keys: A synchronous iterable of any length, such as a list or a generator.
+            keys: An iterable of any length, such as a list or the result of `keys`.
             r: Replicas that must answer. Defaults to the keyspace's r.
             consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole batch. By default each key has the client's timeout,
@@ -445,12 +443,24 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             TypeError: `keys` is a single key, or contains something that is not a key.
             InvalidRequest: A key is empty or too long, or `r` is out of range.
         """
-        gets = validation.gets(
-            self._name, keys, r, consistency=consistency, collection=self._collection
-        )
-        results = BatchResults(responses.value_of)
-        for part in self._connection.finish_all(gets, timeout, self._session):
-            results.take(part)
+        gets = partial(validation.gets, self._name, r=r, consistency=consistency)
+        return self._batch(gets, keys, responses.value_of, timeout)
+
+    def _batch(
+        self,
+        operations_of: Callable[..., Iterable[tuple[Key, Operation]]],
+        source: object,
+        convert: Callable[[Operation], ResultT],
+        timeout: float | None,
+    ) -> list[ResultT]:
+        """Run the operations for a source's items. An explicit timeout is for all of them."""
+        results = BatchResults(convert)
+        ends_at = monotonic() + validation.timeout_seconds(timeout, self._connection.timeout_s)
+        for chunk in chunks(source):
+            operations = operations_of(chunk, collection=self._collection)
+            left_s = None if timeout is None else max(LEAST_S, ends_at - monotonic())
+            for part in self._connection.finish_all(operations, left_s, self._session):
+                results.take(part)
         return results.all()
 
     def rows(
@@ -557,7 +567,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
         if value is None and not self._collection:
             again = partial(replacing_value, self._name, entry.key)
             with suppress(WrongType):
-                return self._connection.call(again, timeout)
+                return self._connection.call(again, timeout, name="get", keys=[entry.key])
         return value
 
     def _count_of(self, request: pb.ListRequest, timeout: float | None, watch: Watch | None) -> int:

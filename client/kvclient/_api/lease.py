@@ -39,9 +39,10 @@ from types import TracebackType
 from typing import Self
 
 from kvclient._base import observers
-from kvclient._base.background import Repeater, sleep
+from kvclient._base.background import Repeater, repeater_hangs_forks, sleep
 from kvclient._base.key_names import Name
-from kvclient._calls import conditions, validation
+from kvclient._calls import call_hook, conditions, validation
+from kvclient._calls.call_hook import CallKind, LeaseCall
 from kvclient._calls.connection import Connection
 from kvclient._calls.emptied_keys import retire_if_empty
 from kvclient._calls.lock_state import WAITERS_MAX, LockState
@@ -50,6 +51,7 @@ from kvclient._sessions.session import Session
 from kvclient.errors import (
     ClusterReplaced,
     ConditionFailed,
+    InvalidRequest,
     KVError,
     LockLost,
     LockTimeout,
@@ -93,6 +95,10 @@ def _now() -> float:
     return since_boot()
 
 
+def _new_owner() -> bytes:
+    return f"{socket.gethostname()}:{os.getpid()}:{os.urandom(16).hex()}".encode()
+
+
 def _call_if_alive(
     reference: weakref.WeakMethod[Callable[[], float | None]],
 ) -> float | None:
@@ -120,8 +126,11 @@ class Lease:
         wait: float | timedelta,
         renew: bool,
         timeout: float | None,
+        ticket: str | None = None,
     ) -> None:
-        self._connection, self._session = connection, session
+        if ticket == "" or not isinstance(ticket, str | None):
+            raise InvalidRequest("ticket must be the text that hand_over() has returned")
+        self._connection, self._session, self._ticket = connection, session, ticket
         self._keyspace, self._name = keyspace, name
         self._ttl_s = conditions.lease_seconds(ttl)
         self._wait_s = conditions.wait_seconds(wait)
@@ -139,7 +148,7 @@ class Lease:
         self._token = 0
         self._ends_at = -math.inf
         self._pid = os.getpid()
-        self._is_used = self._is_held = self._is_lost = False
+        self._is_used = self._is_held = self._is_lost = self._is_in_block = False
         self._renewer: Repeater | None = None
         for observe in observers.of_leases:
             observe(self)
@@ -169,10 +178,12 @@ class Lease:
 
     def __reduce__(self) -> tuple[object, ...]:
         raise TypeError(
-            "a lock cannot be copied or pickled: pass the client, and call lock() there"
+            "a lock cannot be copied or pickled: pass the result of hand_over() instead, and call "
+            "lock(key, ticket=...) with it"
         )
 
     def __enter__(self) -> Self:
+        self._is_in_block = True
         return self.acquire()
 
     def __exit__(
@@ -193,6 +204,20 @@ class Lease:
     def _warn_not_released(self, reason: str) -> None:
         log.warning("lock_not_released", extra={"lock": self._name, "reason": reason})
 
+    def _call(self, kind: CallKind, step: Callable[[], None]) -> None:
+        if (hook := call_hook.installed) is None:
+            step()
+            return
+        call = LeaseCall(
+            name=kind.value,
+            keys=[self._name],
+            kind=kind,
+            connection=self._connection,
+            timeout=self._timeout_s,
+            lease=self,
+        )
+        hook(call, lambda _: step())
+
     # ---- taking the lock ----
 
     def acquire(self) -> Self:
@@ -204,17 +229,30 @@ class Lease:
         Raises:
             LockTimeout: Another holder still had the lock when the wait ran out, or the key has a
                 value that never expires.
+            LockLost: The lease has a ticket, but the lock has expired or the ticket has been used.
             Uncertain: The cluster stopped responding. The lock may stay taken for its TTL.
             KVError: Any other failure. Temporary ones are retried until the wait runs out.
-            RuntimeError: This lease was used before, or the client is closed.
+            RuntimeError: This lease was used before, or the client is closed, or the lease would be
+                renewed while uWSGI forks.
         """
         if self._is_used:
             raise RuntimeError("a lease can be acquired only once: call lock() again")
+        if self._renews and not self._is_in_block and repeater_hangs_forks():
+            raise RuntimeError(
+                "renewing a lock in uWSGI's master would hang its workers: use a `with` block or "
+                "renew=False, or start uWSGI with --py-call-uwsgi-fork-hooks or --lazy-apps"
+            )
         self._is_used, self._pid = True, os.getpid()
+        self._call(CallKind.LOCK, self._acquire)
+        return self
+
+    def _acquire(self) -> None:
         try:
             try:
-                self._wait_for_lock()
+                (self._take_over(self._ticket) if self._ticket else self._wait_for_lock())
             except WrongType:
+                if self._ticket:
+                    raise
                 if not retire_if_empty(
                     self._connection, self._keyspace, self._name, self._timeout_s
                 ):
@@ -233,7 +271,6 @@ class Lease:
         if self._renews:
             step = partial(_call_if_alive, weakref.WeakMethod(self._renew_in_background))
             self._renewer = Repeater(step, self._until_renewal_s())
-        return self
 
     def _wait_for_lock(self) -> None:
         until, backoff_s = _now() + self._wait_s, _FIRST_BACKOFF_S
@@ -297,7 +334,7 @@ class Lease:
     def _try_to_acquire(self) -> None:
         """Make one attempt to take the lock, or find out how an uncertain one has ended."""
         if self._taking is None or not self._taking.may_have_applied:
-            self._owner = f"{socket.gethostname()}:{self._pid}:{os.urandom(16).hex()}".encode()
+            self._owner = _new_owner()
             self._ends_at, self._is_lost = _now() + self._ttl_s, False
             free = self._seen if self._seen.is_reserved_for(self._waiter) else LockState()
             taken = LockState(free.version, self._owner, free.waiters[1:])
@@ -349,6 +386,45 @@ class Lease:
                 self._write(self._removal(seen))
         raise Unavailable(f"other clients kept changing {self._label}")
 
+    # ---- handing over ----
+
+    def hand_over(self) -> str:
+        """Renew the lock once more, and leave it to another process.
+
+        This lease then no longer renews or releases it. The other process must call
+        `lock(key, ticket=ticket)` within the TTL.
+
+        Returns:
+            The ticket, which can be used once.
+
+        Raises:
+            LockLost: The lock has expired, or its key was changed by another client.
+            KVError: Any other failure. This lease still holds the lock.
+            RuntimeError: This lease does not hold the lock, or the client is closed.
+        """
+        if not self._is_holder():
+            raise RuntimeError(f"{self._label} is not held, so it cannot be handed over")
+        self.renew()
+        self._is_held = False
+        if self._renewer is not None:
+            self._renewer.stop()
+        return self._owner.decode()
+
+    def _take_over(self, ticket: str) -> None:
+        """Replace the holder's name, so that its ticket is of no use to anyone else."""
+        self._owner, began = _new_owner(), _now()
+        self._read()
+        while (seen := self._seen).holder == ticket.encode():
+            with suppress(ConditionFailed):
+                self._write(self._put(seen._replace(holder=self._owner), self._ttl_s))
+        if seen.holder != self._owner:
+            raise LockLost(
+                f"{self._label} cannot be taken over: it has expired, or the ticket has been used"
+            )
+        self._ends_at = began + self._ttl_s
+        self._require_time_left()
+        self._token = seen.version
+
     # ---- renewing ----
 
     def renew(self) -> None:
@@ -362,6 +438,9 @@ class Lease:
         """
         if not self._is_holder():
             raise RuntimeError(f"{self._label} is not held, so it cannot be renewed")
+        self._call(CallKind.RENEW, self._renew)
+
+    def _renew(self) -> None:
         self._extend()
         self._require_time_left()
 
@@ -406,7 +485,11 @@ class Lease:
             KVError: Any other failure. The lock was held until now, and expires with its TTL.
             RuntimeError: The client is closed. The lock expires with its TTL.
         """
-        if not self._is_holder():
+        if self._is_holder():
+            self._call(CallKind.RELEASE, self._release)
+
+    def _release(self) -> None:
+        if not self._is_held:  # Another thread has released it meanwhile.
             return
         was_valid, self._is_held = self.remaining > 0, False
         try:

@@ -13,13 +13,16 @@ from typing import Generic
 from kvclient._base.advice import Advice, AsyncAdvice
 from kvclient._calls import responses, validation
 from kvclient._calls.async_connection import AsyncConnection
+from kvclient._calls.commands import only_reply, request_of
 from kvclient._calls.connection import Connection
 from kvclient._calls.formats import Format, T
 from kvclient._calls.keyspace_view import KeyspaceView
 from kvclient._calls.own_records import OwnRecords
+from kvclient._calls.pipeline import Pipeline
 from kvclient._calls.raw_keyspace import RawKeyspace
 from kvclient._calls.validation import Key, Value
 from kvclient._routing.kinds import PEEK
+from kvclient.errors import WrongType
 
 
 class ItemAccess(KeyspaceView[Connection], Advice):
@@ -49,7 +52,11 @@ class ItemAccess(KeyspaceView[Connection], Advice):
         operation = validation.get(self._name, key, None, collection=self._collection)
         operation.kind = PEEK
         self._connection.finish(operation, None, self._session)
-        return responses.is_found(operation)
+        if not isinstance(operation.error, WrongType):
+            return responses.is_found(operation)
+        # Only a command can see whether a typed key still has members.
+        pipeline = Pipeline(request_of(self._name, [("EXISTS", key)]), repeat_writes=False)
+        return bool(only_reply(self._connection.run_pipeline(pipeline, None)))
 
 
 class AsyncItemAccess(AsyncAdvice):
@@ -91,7 +98,8 @@ class RawAccess(KeyspaceView[Connection]):
 
     def _own_record(self, key: bytes, timeout: float) -> bytes | None:
         """Return the record that is stored under a key itself, as `OwnRecords.read` does."""
-        return self._connection.call(partial(OwnRecords(self._name).read, key), timeout)
+        read = partial(OwnRecords(self._name).read, key)
+        return self._connection.call(read, timeout, name="get", keys=[key])
 
 
 class AsyncRawAccess(KeyspaceView[AsyncConnection]):

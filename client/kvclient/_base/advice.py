@@ -21,7 +21,7 @@ _INSTEAD = {
     "mget batch_get_item": "get_many(keys)",
     "mset set_many batch_writer batch_write_item": "put_many({key: value})",
     "pipeline": "put_many(items), get_many(keys) or run_commands(commands)",
-    "exists has_key contains": "get(key), which returns None for an absent key",
+    "exists has_key contains": "ttl(key), which returns None for an absent key",
     "expire pexpire expireat persist": "touch(key, ttl=seconds), with math.inf for no expiry",
     "pttl": "ttl(key), which returns seconds",
     "incrby decrby increment": "incr(key, by) or decr(key, by)",
@@ -141,4 +141,18 @@ class AsyncAdvice(Advice, AsyncLoopAdvice):
         __getitem__ = refusal("db[key] cannot be awaited: use `await db.get(key)`")
         __setitem__ = refusal("db[key] = value cannot be awaited: use `await db.put(key, value)`")
         __delitem__ = refusal("del db[key] cannot be awaited: use `await db.delete(key)`")
-        __contains__ = refusal("`in` cannot be awaited: use `await db.get(key) is not None`")
+        __contains__ = refusal("`in` cannot be awaited: use `await db.ttl(key) is not None`")
+
+
+class AsyncHandleAdvice(AsyncLoopAdvice):
+    """Explains the operators that the asyncio client's handles of typed keys lack."""
+
+    if not TYPE_CHECKING:
+        __getitem__ = refusal("x[name] cannot be awaited: use `await x.get(name)`")
+        __setitem__ = refusal("x[name] = value cannot be awaited: use `await x.put(name, value)`")
+        __delitem__ = refusal("del x[name] cannot be awaited: use `await x.discard(name)`")
+        __contains__ = refusal("`in` cannot be awaited: use `await x.contains(name)`")
+        __len__ = refusal("len() cannot be awaited: use `await x.length()`")
+
+        def __bool__(self) -> bool:
+            return True

@@ -11,12 +11,18 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
+from contextvars import ContextVar
 from typing import Any, TypeAlias, TypeVar
+
+from kvclient._base.forks import forks_unsafely
 
 T = TypeVar("T")
 
 Compute: TypeAlias = Callable[[], T]
 AsyncCompute: TypeAlias = Callable[[], Awaitable[T] | T]
+
+is_background: ContextVar[bool] = ContextVar("is_background", default=False)
+"""Whether this thread or task is a repeater, whose calls the application has not asked for."""
 
 
 def result_of(compute: Compute[T]) -> T:
@@ -77,6 +83,16 @@ class AsyncSignal:
         return self._is_set
 
 
+def repeater_hangs_forks() -> bool:
+    """Return whether a `Repeater` that outlives its call could hang this process's children."""
+    return forks_unsafely()
+
+
+def async_repeater_hangs_forks() -> bool:
+    """Return False, because a task needs no thread."""
+    return False
+
+
 class Repeater:
     """Calls a function repeatedly in a daemon thread.
 
@@ -90,15 +106,19 @@ class Repeater:
         self, step: Callable[[], float | None], first_s: float, *, name: str = "kvclient lease"
     ) -> None:
         self._stopped = threading.Event()
-        threading.Thread(target=self._run, args=(step, first_s), name=name, daemon=True).start()
+        self._thread = threading.Thread(None, self._run, name, (step, first_s), daemon=True)
+        self._thread.start()
 
     def _run(self, step: Callable[[], float | None], pause_s: float | None) -> None:
+        is_background.set(True)
         while pause_s is not None and not self._stopped.wait(pause_s):
             pause_s = step()
 
     def stop(self) -> None:
-        """Start no further call. A call that is running is not awaited."""
+        """Start no further call. A call that is running is awaited only in uWSGI's master."""
         self._stopped.set()
+        if forks_unsafely() and self._thread is not threading.current_thread():
+            self._thread.join()
 
 
 class AsyncRepeater:
@@ -112,6 +132,7 @@ class AsyncRepeater:
     async def _run(
         self, step: Callable[[], Coroutine[Any, Any, float | None]], pause_s: float | None
     ) -> None:
+        is_background.set(True)
         while pause_s is not None:
             await asyncio.sleep(pause_s)
             pause_s = await step()

@@ -15,7 +15,6 @@ Invariants:
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 import threading
@@ -57,20 +56,19 @@ def notice_fork() -> None:
                 _in_child()
 
 
-def warn_of_unsafe_forks() -> None:
-    """Log a warning if a background thread in this process can deadlock its children.
+def forks_unsafely() -> bool:
+    """Return whether this process must have no thread running between the client's calls.
 
-    By default, uWSGI's master forks without taking the GIL. If another thread holds the GIL at that
-    moment, the worker waits for it forever, before any Python code could intervene.
+    By default, uWSGI forks its workers without taking the GIL. If another thread holds the GIL at
+    that moment, the worker waits for it forever, before any Python code could intervene. The
+    process that forks has the worker id 0, with or without `--master`.
     """
     uwsgi = sys.modules.get("uwsgi")
-    if uwsgi is None or not hasattr(uwsgi, "masterpid") or uwsgi.masterpid() != os.getpid():
-        return
-    if not uwsgi.opt.get("py-call-uwsgi-fork-hooks"):
-        logging.getLogger("kvclient").warning(
-            "kvclient runs a thread in uWSGI's master process, so a new worker can hang: "
-            "start uWSGI with --py-call-uwsgi-fork-hooks or --lazy-apps"
-        )
+    if uwsgi is None or not hasattr(uwsgi, "worker_id") or uwsgi.worker_id():
+        return False
+    if uwsgi.opt.get("py-call-uwsgi-fork-hooks"):
+        return False
+    return not (uwsgi.mule_id() or getattr(uwsgi, "i_am_the_spooler", bool)())
 
 
 def in_this_process(close: Callable[[], None]) -> Callable[[], None]:

@@ -6,6 +6,7 @@ import sys
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from contextvars import copy_context
 from importlib import import_module
 from typing import Any, TypeVar
 
@@ -77,7 +78,7 @@ def map_concurrently(call: Callable[[T], R], items: Sequence[T], *, threads: int
     started = []
     with suppress(RuntimeError):  # If no thread can start, the calling thread does all the work.
         for _ in range(min(threads, len(items)) - 1):
-            thread = threading.Thread(target=work, name="kvclient worker")
+            thread = threading.Thread(None, copy_context().run, "kvclient worker", [work])
             thread.start()
             started.append(thread)
     work()

@@ -20,7 +20,7 @@ from functools import partial
 
 from kvclient._base.closed_loops import discard_tasks
 from kvclient._base.forks import in_this_process, leave, notice_fork, survive
-from kvclient._calls import large_values, responses, validation
+from kvclient._calls import responses, validation
 from kvclient._calls.async_connection_base import LEAST_S, AsyncConnectionBase, Work
 from kvclient._calls.batches import Batch, BatchPart, SharedBatchState, steps
 from kvclient._calls.claim_cursors import ClaimCursors
@@ -180,6 +180,11 @@ class AsyncConnection(AsyncConnectionBase):
     def _loop_time(self) -> float:
         return asyncio.get_running_loop().time()
 
+    def local_region(self, keyspace: str) -> str:
+        """Return `Router.local_region`. The client must be connected."""
+        assert self.cluster is not None
+        return self.cluster.engine.router.local_region(keyspace)
+
     @property
     def max_skew_ms(self) -> int:
         """The cluster's `max_skew_ms`. The client must be connected."""
@@ -229,21 +234,9 @@ class AsyncConnection(AsyncConnectionBase):
             names = self._names = responses.AckNames(self.topology, self.bounds)
         return names
 
-    async def finish(
-        self,
-        operation: Operation,
-        timeout: float | None,
-        session: Session | None,
-        *,
-        as_stored: bool = False,
+    async def _submit(
+        self, operation: Operation, timeout: float | None, session: Session | None
     ) -> None:
-        """Submit one operation in a session, and wait until it has finished.
-
-        With `as_stored`, the value is written or returned exactly as the nodes store it, so a
-        chunked large value is not reassembled and nothing is escaped.
-        """
-        if operation.value and not as_stored:
-            large_values.prepare(operation)
         timeout_s = self.timeout_s
         if timeout is not None:
             timeout_s = validation.timeout_seconds(timeout, timeout_s)
@@ -267,10 +260,8 @@ class AsyncConnection(AsyncConnectionBase):
         finally:
             # Break the reference cycle, which could keep a large value alive.
             operation.waiter = None
-        if not (as_stored or operation.is_put) and large_values.is_marked(operation):
-            await self.fill([operation], timeout)
 
-    async def _finish_parts(
+    async def _submit_parts(
         self, parts: Iterable[BatchPart], timeout: float | None, session: Session | None
     ) -> AsyncIterator[BatchPart]:
         timeout_s = validation.timeout_seconds(timeout, self.timeout_s)

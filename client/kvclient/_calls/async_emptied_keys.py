@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from kvclient._base.key_names import Name
 from kvclient._calls.async_connection import AsyncConnection
-from kvclient._calls.commands import Pipeline, request_of
+from kvclient._calls.commands import request_of
+from kvclient._calls.pipeline import Pipeline
 from kvclient.errors import KVError
 
 
@@ -20,7 +21,7 @@ async def retire_if_empty(
         return False
     pipeline = Pipeline(request_of(keyspace, [("STRLEN", key)]), repeat_writes=True)
     try:
-        (reply,) = await connection.call(pipeline.run, timeout_s)
+        (reply,) = await connection.run_pipeline(pipeline, timeout_s)
     except KVError:
         return False  # The caller raises its own error, which has the right outcome.
     return not isinstance(reply, KVError)

@@ -27,7 +27,8 @@ async def read_page(
     """Return the page for a request, or raise KVError. `timeout` does not include its wait."""
     total_s = validation.timeout_seconds(timeout, connection.timeout_s) + request.wait_ms / 1_000
     while True:
-        page = await connection.call(partial(fetch_changes, request), total_s)
+        fetch = partial(fetch_changes, request)
+        page = await connection.call(fetch, total_s, name="changes", may_block=request.wait_ms > 0)
         sizes = accumulate(map(_large_bytes, page.changes))
         fitting = max(1, sum(size <= connection.bounds.large_bytes for size in sizes))
         if fitting >= min(len(page.changes), request.limit):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
+from kvclient._base import observers
 from kvclient._calls import validation
 from kvclient._calls.keyspace_view import DEFAULT_TIMEOUT_S
 from kvclient._routing.regions import RegionOptions
@@ -53,6 +54,8 @@ def client_settings(
         TypeError: An argument has the wrong type.
     """
     url = parse_seeds(seeds)
+    for observe in observers.of_seeds:
+        observe(url.seeds)
     if keyspace is OMITTED_KEYSPACE:
         keyspace = url.keyspace or str(keyspace)
     if timeout is OMITTED_TIMEOUT or timeout is None:

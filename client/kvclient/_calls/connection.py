@@ -20,7 +20,7 @@ from functools import partial
 
 from kvclient._base.forks import in_this_process, leave, notice_fork, survive
 from kvclient._base.threads import Waiter
-from kvclient._calls import large_values, responses, validation
+from kvclient._calls import responses, validation
 from kvclient._calls.batches import Batch, BatchPart, SharedBatchState, steps
 from kvclient._calls.claim_cursors import ClaimCursors
 from kvclient._calls.cleanups import Cleanups
@@ -198,6 +198,11 @@ class Connection(ConnectionBase):
     def _loop_time(self) -> float:
         return monotonic()
 
+    def local_region(self, keyspace: str) -> str:
+        """Return `Router.local_region`. The client must be connected."""
+        assert self.cluster is not None
+        return self.cluster.engine.router.local_region(keyspace)
+
     @property
     def max_skew_ms(self) -> int:
         """The cluster's `max_skew_ms`."""
@@ -219,21 +224,7 @@ class Connection(ConnectionBase):
             names = self._names = responses.AckNames(self._connected.topology, self.bounds)
         return names
 
-    def finish(
-        self,
-        operation: Operation,
-        timeout: float | None,
-        session: Session | None,
-        *,
-        as_stored: bool = False,
-    ) -> None:
-        """Submit one operation in a session, and wait until it has finished.
-
-        With `as_stored`, the value is written or returned exactly as the nodes store it, so a
-        chunked large value is not reassembled and nothing is escaped.
-        """
-        if operation.value and not as_stored:
-            large_values.prepare(operation)
+    def _submit(self, operation: Operation, timeout: float | None, session: Session | None) -> None:
         timeout_s = self.timeout_s
         if timeout is not None:
             timeout_s = validation.timeout_seconds(timeout, timeout_s)
@@ -255,10 +246,8 @@ class Connection(ConnectionBase):
             abandon=partial(abandon, operation),
             may_write=operation.kind.is_write,
         )
-        if not (as_stored or operation.is_put) and large_values.is_marked(operation):
-            self.fill([operation], timeout)
 
-    def _finish_parts(
+    def _submit_parts(
         self, parts: Iterable[BatchPart], timeout: float | None, session: Session | None
     ) -> Iterator[BatchPart]:
         timeout_s = self.opened(validation.timeout_seconds(timeout, self.timeout_s))

@@ -11,8 +11,11 @@ from typing import Any, TypeAlias
 
 from kvclient._base.background import sleep
 from kvclient._base.forks import ForkAware
-from kvclient._calls import large_values, validation
+from kvclient._base.key_names import Name
+from kvclient._calls import call_hook, large_values, responses, validation
 from kvclient._calls.batches import BatchPart, parts_of
+from kvclient._calls.call_hook import CallKind, Hook, OperationsCall, WorkCall
+from kvclient._calls.pipeline import Pipeline
 from kvclient._calls.read_ahead import ReadAhead, fetch_page
 from kvclient._calls.update_loop import ResultT, Steps, backoff_s, is_crowded_out
 from kvclient._calls.validation import Key
@@ -22,6 +25,8 @@ from kvclient._routing.router import Topology
 from kvclient._sessions.session import Session
 from kvclient._transport.cluster_connection import ClusterConnection
 from kvclient.bounds import Bounds
+from kvclient.errors import Unavailable, Uncertain
+from kvclient.results import WriteResult
 from kvproto import kv_pb2 as pb
 from kvproto.transport.tls import TLS
 
@@ -43,6 +48,11 @@ def _unless_replaced(
     if cluster.rejection.why:
         cluster.rejection.require_same_cluster()
     return work(cluster, left_s)
+
+
+def _resent(write: Operation, convert: Callable[[Operation], ResultT]) -> Steps[ResultT]:
+    yield (again := write.resumed())
+    return convert(again)
 
 
 def _recreate(kind: type[Any], seeds: tuple[str, ...], settings: dict[str, Any]) -> Any:
@@ -89,19 +99,17 @@ class ConnectionBase(ForkAware, ABC):
     def topology(self) -> Topology:
         """The current topology."""
 
+    @property
     @abstractmethod
-    def finish(
-        self,
-        operation: Operation,
-        timeout: float | None,
-        session: Session | None,
-        *,
-        as_stored: bool = False,
-    ) -> None:
+    def names(self) -> responses.AckNames:
+        """The cache that decodes which nodes acknowledged a write."""
+
+    @abstractmethod
+    def _submit(self, operation: Operation, timeout: float | None, session: Session | None) -> None:
         """Submit one operation and wait until it has finished."""
 
     @abstractmethod
-    def _finish_parts(
+    def _submit_parts(
         self, parts: Iterable[BatchPart], timeout: float | None, session: Session | None
     ) -> Iterator[BatchPart]:
         """Run a batch that is split into groups of operations (parts). Yield each finished part, in
@@ -120,21 +128,109 @@ class ConnectionBase(ForkAware, ABC):
     def _loop_time(self) -> float:
         """Return the time of the connection's event loop, on which deadlines are based."""
 
+    # ---- the three kinds of request, each of which passes through the hook ----
+
+    def finish(
+        self,
+        operation: Operation,
+        timeout: float | None,
+        session: Session | None,
+        *,
+        as_stored: bool = False,
+    ) -> None:
+        """Submit one operation in a session, and wait until it has finished.
+
+        With `as_stored`, the value is written or returned exactly as the nodes store it, so a
+        chunked large value is not reassembled and nothing is escaped.
+        """
+        if operation.value and not as_stored:
+            large_values.prepare(operation)
+        if (hook := call_hook.installed) is None:
+            self._submit(operation, timeout, session)
+        else:
+            call = call_hook.of_operations(self, [operation], timeout, session)
+            hook(call, self._submit_only)
+        if not (as_stored or operation.is_put) and large_values.is_marked(operation):
+            self.fill([operation], timeout)
+
+    def _submit_only(self, call: OperationsCall) -> None:
+        self._submit(call.operations[0], call.timeout, call.session)
+
+    def _finish_parts(
+        self, parts: Iterable[BatchPart], timeout: float | None, session: Session | None
+    ) -> Iterator[BatchPart]:
+        if (hook := call_hook.installed) is None:
+            return self._submit_parts(parts, timeout, session)
+        return self._hook_parts(hook, [*parts], timeout, session)
+
+    def _hook_parts(
+        self,
+        hook: Hook,
+        parts: list[BatchPart],
+        timeout: float | None,
+        session: Session | None,
+    ) -> Iterator[BatchPart]:
+        def send(call: OperationsCall) -> None:
+            chosen = {*call.operations}
+            sent = [BatchPart((), [x for x in part.operations if x in chosen]) for part in parts]
+            for _ in self._submit_parts(sent, timeout, session):
+                pass
+
+        if operations := [each for part in parts for each in part.operations]:
+            hook(call_hook.of_operations(self, operations, timeout, session), send)
+        while parts:
+            yield parts.pop(0)
+
     def call(
         self,
         work: Work[ResultT],
         timeout: float | None,
         *,
+        name: str,
+        kind: CallKind = CallKind.QUERY,
+        keys: Sequence[Name] = (),
+        may_block: bool = False,
         default_s: float | None = None,
         is_status: bool = False,
     ) -> ResultT:
         """Validate a timeout, run `work` with the time that remains, and return its result.
 
         If `timeout` is None, `default_s` applies, or else the client's timeout. Only a request
-        with `is_status` still runs after the cluster was replaced.
+        with `is_status` still runs after the cluster was replaced. The other arguments describe
+        the work to the hook.
         """
         timeout_s = validation.timeout_seconds(timeout, default_s or self.timeout_s)
+        if (hook := call_hook.installed) is None:
+            return self._start(work, timeout_s, is_status=is_status)
+        call = WorkCall(
+            name=name,
+            keys=keys,
+            kind=kind,
+            connection=self,
+            timeout=timeout_s,
+            may_block=may_block,
+            work=work,
+        )
+        result: ResultT = hook(
+            call, lambda sent: self._start(sent.work, timeout_s, is_status=is_status)
+        )
+        return result
+
+    def _start(self, work: Work[ResultT], timeout_s: float, *, is_status: bool) -> ResultT:
         return self._run(work if is_status else partial(_unless_replaced, work), timeout_s)
+
+    # ---- calls that are built from these ----
+
+    def run_pipeline(self, pipeline: Pipeline, timeout: float | None) -> list[Any]:
+        """Run data commands, and return the reply or the KVError of each."""
+        return self.call(
+            pipeline.run,
+            timeout,
+            name="commands",
+            kind=CallKind.WRITE if pipeline.written_keys else CallKind.READ,
+            keys=pipeline.keys,
+            may_block=pipeline.is_blocking,
+        )
 
     def finish_steps(
         self,
@@ -159,11 +255,52 @@ class ConnectionBase(ForkAware, ABC):
             if is_crowded_out(operation):
                 sleep(backoff_s(self._now() - began, until - self._now()))
 
+    def write_result(self, session: Session | None, write: Operation) -> WriteResult:
+        """Return the result of a finished put or delete, or raise its error, as `result` does."""
+        if write.error is None:
+            return responses.write_of(write, self.names)
+        return self.result(session, write, lambda each: responses.write_of(each, self.names))
+
+    def result(
+        self, session: Session | None, write: Operation, convert: Callable[[Operation], ResultT]
+    ) -> ResultT:
+        """Convert a finished write to its result. If that raises Uncertain, it can be resolved."""
+        try:
+            return convert(write)
+        except Uncertain as error:
+            self.make_resolvable(session, error, partial(_resent, write, convert))
+            raise
+
+    def make_resolvable(
+        self, session: Session | None, error: Uncertain, remaining: Callable[[], Steps[Any]]
+    ) -> None:
+        """Make the error's `resolve` run the steps that complete its call."""
+        error.resolver = partial(self._resolve, session, remaining, error.retry_safe)
+
+    def _resolve(
+        self,
+        session: Session | None,
+        remaining: Callable[[], Steps[ResultT]],
+        retry_safe: bool,
+        timeout: float | None,
+    ) -> ResultT:
+        try:
+            try:
+                return self.finish_steps(remaining(), timeout, session)
+            except Unavailable as error:  # For example, a forked child could not connect.
+                raise Uncertain(str(error), replies=error.replies) from error
+        except Uncertain as error:
+            error.retry_safe = retry_safe
+            if error.resolver is None:
+                self.make_resolvable(session, error, remaining)
+            raise
+
     def page(
         self, request: pb.ListRequest, timeout: float | None, ahead: ReadAhead | None = None
     ) -> pb.ListResponse:
         """Return one page of a scan, or raise KVError. `ahead` also requests later pages."""
-        return self.call(partial(fetch_page, request, ahead), timeout)
+        work, keys = partial(fetch_page, request, ahead), [request.collection or request.prefix]
+        return self.call(work, timeout, name="scan", kind=CallKind.SCAN, keys=keys)
 
     def finish_all(
         self,

@@ -9,8 +9,9 @@ command for strings does.
 from __future__ import annotations
 
 from kvclient._base.key_names import Name
-from kvclient._calls.commands import Pipeline, request_of
+from kvclient._calls.commands import request_of
 from kvclient._calls.connection import Connection
+from kvclient._calls.pipeline import Pipeline
 from kvclient.errors import KVError
 
 
@@ -20,7 +21,7 @@ def retire_if_empty(connection: Connection, keyspace: str, key: Name, timeout_s:
         return False
     pipeline = Pipeline(request_of(keyspace, [("STRLEN", key)]), repeat_writes=True)
     try:
-        (reply,) = connection.call(pipeline.run, timeout_s)
+        (reply,) = connection.run_pipeline(pipeline, timeout_s)
     except KVError:
         return False  # The caller raises its own error, which has the right outcome.
     return not isinstance(reply, KVError)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import base64
 import os
+from functools import partial
 
 from kvclient._calls import validation
-from kvclient._calls.scan_pages import PAUSES_S, addresses_for
+from kvclient._calls.scan_pages import PAUSES_S, addresses_for, following_region
 from kvclient._calls.validation import Key
 from kvclient._transport.cluster_connection import ClusterConnection
 from kvclient._transport.codec import time_left_ms
@@ -89,6 +90,12 @@ async def fetch_changes(
     request: pb.ChangesRequest, cluster: ClusterConnection, total_s: float
 ) -> pb.ChangesResponse:
     """Return one page within `total_s`, which includes the request's wait, or raise KVError."""
+    return await following_region(cluster, partial(_race_for_page, request, cluster), total_s)
+
+
+async def _race_for_page(
+    request: pb.ChangesRequest, cluster: ClusterConnection, total_s: float
+) -> pb.ChangesResponse:
     wait_s = request.wait_ms / 1_000
     work_s = total_s - wait_s if total_s > wait_s else total_s
 
@@ -111,7 +118,7 @@ async def fetch_changes(
             addresses,
             attempt,
             total_s,
-            closed=cluster.closed,
+            closed=cluster.region_left,
             stagger_s=wait_s + _SLOW_S,
             pauses_s=PAUSES_S,
         )

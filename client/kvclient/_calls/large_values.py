@@ -87,7 +87,8 @@ def prepare(*operations: Operation) -> None:
     for operation in operations:
         value = operation.value
         if value is not None and value.startswith(MARK) and is_plain(value):
-            operation.value = whole(value)
+            # A resumed put has the value of its first attempt, which is escaped already.
+            operation.value = value if operation.kind.is_resumed else whole(value)
 
 
 def prepared(parts: Iterable[BatchPart]) -> Iterator[BatchPart]:

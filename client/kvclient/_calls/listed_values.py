@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvclient._calls.commands import Pipeline, request_of
+from kvclient._calls.commands import request_of
+from kvclient._calls.pipeline import Pipeline
 from kvclient.errors import Overloaded, Timeout, Unavailable, WrongType
 from kvproto.formats.reasons import Reason
 

@@ -7,9 +7,10 @@ values of a hash and the items of a list are *values*, which follow the rules fo
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, TypeAlias, TypeVar
+from itertools import chain
+from typing import Any, Generic, TypeAlias, TypeVar, cast
 
 from kvclient._calls.commands import argument_bytes
 from kvclient._calls.formats import Format, decode_key
@@ -18,6 +19,7 @@ from kvclient.errors import DecodeError, InvalidRequest
 
 K = TypeVar("K", bound=Key)
 V = TypeVar("V")
+D = TypeVar("D")
 
 Pairs: TypeAlias = Mapping[str, V] | Mapping[bytes, V] | Mapping[Key, V] | Iterable[tuple[Key, V]]
 """Names with their values or scores."""
@@ -75,10 +77,30 @@ def number_bytes(what: str, number: float) -> bytes:
     return argument_bytes(number)
 
 
-def pairs_of(pairs: Pairs[V]) -> Iterable[tuple[Key, V]]:
-    """Return the items of a mapping, or the pairs themselves."""
+def pairs_of(pairs: Any, named: Mapping[str, V], **options: object) -> Iterable[tuple[Key, V]]:
+    """Return the pairs that `dict.update` would take from its argument and its keywords.
+
+    Raises:
+        TypeError: Only `options` were given, which the caller may have meant as names.
+    """
+    if pairs is None:
+        if not named and (given := [name for name, x in options.items() if x is not None]):
+            raise TypeError(f"{given[0]} is an option of update(): to write that name, pass a dict")
+        pairs = ()
     require_several(pairs, "expected a mapping or pairs")
-    return pairs.items() if isinstance(pairs, Mapping) else pairs
+    if isinstance(pairs, Mapping):
+        pairs = pairs.items()
+    elif hasattr(pairs, "keys"):
+        pairs = [(name, pairs[name]) for name in pairs.keys()]  # noqa: SIM118 (it is no dict)
+    return joined([pairs, named.items()]) if named else cast("Iterable[tuple[Key, V]]", pairs)
+
+
+def joined(sources: Sequence[Iterable[Any]]) -> Iterable[Any]:
+    """Return the members of several iterables. The result is an iterator only if one of them is."""
+    for each in sources:
+        require_several(each, "expected an iterable of members")
+    members = chain.from_iterable(sources)
+    return members if any(isinstance(each, Iterator) for each in sources) else list(members)
 
 
 def writes_of(

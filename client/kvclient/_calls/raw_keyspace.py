@@ -10,15 +10,16 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from contextlib import aclosing
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from kvclient._base.ttl import TTL
 from kvclient._calls import large_values, validation
 from kvclient._calls import responses as answers
 from kvclient._calls.async_connection import AsyncConnection
-from kvclient._calls.commands import Pipeline, request_of
+from kvclient._calls.commands import Argument, request_of
 from kvclient._calls.listed_values import replacing_value
 from kvclient._calls.own_records import OwnRecords
+from kvclient._calls.pipeline import Pipeline
 from kvclient._calls.read_ahead import ReadAhead
 from kvclient._calls.scan_pages import restore_page
 from kvclient._calls.update_loop import require_merged
@@ -43,6 +44,14 @@ class SavedRecord(NamedTuple):
 
 def _entries(records: Iterable[SavedRecord]) -> list[pb.ListEntry]:
     return [pb.ListEntry(collection=one[0], key=one[1], value=one[2]) for one in records]
+
+
+class _Superseded(Pipeline):
+    """A pipeline whose caller starts over after an uncertain outcome, so its attempts must end."""
+
+    @property
+    def can_resume(self) -> bool:
+        return True
 
 
 class RawKeyspace:
@@ -95,7 +104,9 @@ class RawKeyspace:
         require_merged(operation)
         if steps is not None:
             return self._connection.stream_pieces(steps, None)
-        value = await self._connection.call(partial(replacing_value, self._name, key), None)
+        value = await self._connection.call(
+            partial(replacing_value, self._name, key), None, name="get", keys=[key]
+        )
         return None if value is None else _one_piece(value)
 
     async def put(self, key: bytes, value: bytes, /, *, ttl: TTL = None) -> None:
@@ -104,6 +115,15 @@ class RawKeyspace:
         operation.generation = await self._pinned_generation()
         await self._connection.finish(operation, None, None, as_stored=True)
         answers.write_of(operation, self._connection.names)
+
+    async def fill(self, commands: Iterable[Iterable[Argument]], /) -> list[Any]:
+        """Run commands that fill a key, and return the reply or the KVError of each.
+
+        Unlike with `run_commands`, even a push cannot take effect after this client's next write to
+        the key. After an uncertain outcome, the caller can therefore delete the key and start over.
+        """
+        pipeline = _Superseded(request_of(self._name, commands), repeat_writes=True)
+        return await self._connection.run_pipeline(pipeline, None)
 
     async def saved(self) -> AsyncGenerator[SavedRecord, None]:
         """Yield the records of `saved_pages` one by one."""
@@ -137,7 +157,9 @@ class RawKeyspace:
 
     async def own_record(self, key: bytes, /) -> bytes | None:
         """Return the record that is stored under a key itself, as `OwnRecords.read` does."""
-        return await self._connection.call(partial(self._own_records.read, key), None)
+        return await self._connection.call(
+            partial(self._own_records.read, key), None, name="get", keys=[key]
+        )
 
     async def key_page(self, key: bytes, cursor: bytes, /) -> tuple[list[SavedRecord], bytes, bool]:
         """Return a page of one key's records, the next cursor, and whether the page was latched.
@@ -154,7 +176,7 @@ class RawKeyspace:
     async def await_commands(self, key: bytes, /) -> bool:
         """Wait for the Redis commands that are changing a key, and return whether that worked."""
         pipeline = Pipeline(request_of(self._name, [("EXISTS", key)]), repeat_writes=False)
-        (reply,) = await self._connection.call(pipeline.run, None)
+        (reply,) = await self._connection.run_pipeline(pipeline, None)
         return not isinstance(reply, KVError)
 
     def first_owner(self, key: SavedRecord) -> int:

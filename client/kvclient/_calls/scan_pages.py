@@ -6,9 +6,11 @@ An error that every node would return, such as an unknown keyspace, is raised at
 
 from __future__ import annotations
 
+import asyncio
 import os
-from collections.abc import Awaitable
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar
 
 from kvclient._routing.operation import ConnectionState
 from kvclient._routing.outages import QuorumLost, is_lasting
@@ -47,6 +49,8 @@ _REFUSED: dict[Code, type[KVError]] = {
 _WRITES_S = 5.0
 """Seconds without a response after which a restore request is also sent to another node."""
 
+_T = TypeVar("_T")
+
 
 def addresses_for(
     cluster: ClusterConnection, keyspace: str, hashed: bytes, consistency: str = ""
@@ -62,6 +66,25 @@ def addresses_for(
     return list(dict.fromkeys((*ready, *every, *seeds)))
 
 
+async def following_region(
+    cluster: ClusterConnection, race: Callable[[float], Awaitable[_T]], timeout_s: float
+) -> _T:
+    """Run a read, and begin it again whenever the client moves to another region.
+
+    `race` gets the seconds that are left, and raises Unavailable once `region_left` completes.
+    """
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + timeout_s
+    while True:
+        region_left = cluster.region_left
+        try:
+            return await race(timeout_s)
+        except Unavailable:
+            timeout_s = deadline - loop.time()
+            if region_left is cluster.region_left or timeout_s <= 0:
+                raise
+
+
 async def page_of(
     cluster: ClusterConnection,
     request: pb.ListRequest,
@@ -75,6 +98,17 @@ async def page_of(
     The `preferred` address is tried first, and the `shunned` ones last. If the first address is
     slow or fails, it is added to `shunned`.
     """
+    race = partial(_race_for_page, cluster, request, preferred, shunned)
+    return await following_region(cluster, race, timeout_s)
+
+
+async def _race_for_page(
+    cluster: ClusterConnection,
+    request: pb.ListRequest,
+    preferred: str,
+    shunned: set[str] | None,
+    timeout_s: float,
+) -> pb.ListResponse:
     router = cluster.engine.router
     # Pages bring no topology, so the client may not know that a second region has been added.
     request.cluster_id, request.region = cluster.cluster_id, router.region
@@ -103,7 +137,7 @@ async def page_of(
             addresses,
             attempt,
             timeout_s,
-            closed=cluster.closed,
+            closed=cluster.region_left,
             stagger_s=_SLOW_S,
             pauses_s=PAUSES_S,
             give_up=give_up,

@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import TypeAlias
 
+from kvclient._base.url_text import from_url_text
 from kvclient._calls.read_ahead import ReadAhead
 from kvclient.errors import InvalidRequest
 from kvproto import kv_pb2 as pb
@@ -122,7 +123,7 @@ def write_cursor(page: bytes, last: bytes) -> str:
 
 def _read_cursor(cursor: str) -> tuple[bytes, bytes]:
     try:
-        data = base64.urlsafe_b64decode(cursor.encode("ascii"))
+        data = from_url_text(cursor)
     except ValueError as exc:
         raise InvalidRequest(_INVALID_CURSOR) from exc
     end = _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES], "big")

@@ -1,17 +1,17 @@
 """Carries the stored fields that a model lacks through an `update`.
 
 In a rolling deploy, old code updates values that new code has written. The unknown fields are those
-that the stored JSON has, but the encoding of the decoded value has not. Each returns to the object
-that takes its owner's place, provided that this object has the same class.
+that the stored JSON has, but the encoding of the decoded value has not.
 
-An object keeps its fields wherever it moves. In a list, another object takes the place of an equal
-one, or else of the one with the same identifying field. Any other element inherits nothing.
+Unknown fields stay at the top level, and on a nested object that is the same, is equal, or has the
+same `id`. They never move to another object. The same object keeps them wherever it goes. An equal
+one, or one with the same id, must be in the same field or list, and its class must be the same.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -44,57 +44,90 @@ def original(value: Any, plain: Any, stored: Any) -> Original:
             stored_part = found.unknown.pop(_alias(value, name), by_name)
             found.parts[name] = original(part, plain[name], stored_part)
     elif isinstance(plain, list) and isinstance(stored, list):
-        # A validator or a set may have reordered the elements.
-        label = _identifying_field(plain)
-        places = _paired(_unique_labels(plain, label), _unique_labels(stored, label))
-        is_in_order = len(plain) == len(stored) and all(at == to for at, to in places.items())
+        places = _stored_places(plain, stored, is_ordered=not isinstance(_unwrapped(value), Set))
         for at, part in enumerate(_elements(value, plain)):
-            to = at if is_in_order else places.get(at)
-            found.parts[at] = original(part, plain[at], None if to is None else stored[to])
+            stored_part = stored[places[at]] if at in places else None
+            found.parts[at] = original(part, plain[at], stored_part)
     return found
+
+
+def _stored_places(plain: list[Any], stored: list[Any], *, is_ordered: bool) -> dict[int, int]:
+    """Map the positions of decoded elements to the stored ones, which a validator or a set may have
+    reordered. Elements are compared by the fields whose values the decoding has left alone.
+    """
+
+    def cell(element: Any, name: str) -> str:
+        return repr(element.get(name)) if isinstance(element, dict) else ""
+
+    def column(elements: list[Any], name: str) -> Counter[str]:
+        return Counter(cell(each, name) for each in elements)
+
+    names = {name for each in plain if isinstance(each, dict) for name in each}
+    kept = [x for x in names if column(plain, x) <= column(stored, x)]
+    ours, theirs = ([tuple(cell(x, name) for name in kept) for x in xs] for xs in (plain, stored))
+    if is_ordered and ours == theirs:
+        return {at: at for at in range(len(plain))}
+    return _paired(_unique(ours), _unique(theirs))
 
 
 def unknown_fields(old: Original, value: Any, plain: Any) -> Iterator[UnknownField]:
     """Yield the unknown fields that belong into `plain`, which is the JSON of a changed value."""
-    by_id, unvisited = {}, [old]
+    by_identity, unvisited = {}, [old]
     while unvisited:
         part = unvisited.pop()
         unvisited += part.parts.values()
         if part.parts and part.value is not None:
-            by_id[id(part.value)] = part
-    return _inherited(by_id, old, value, plain)
+            by_identity[id(part.value)] = part
+    return _inherited(by_identity, old, Original(value, plain), is_top_level=True)
 
 
 def _inherited(
-    by_id: Mapping[int, Original], before: Original | None, value: Any, plain: Any
+    by_identity: Mapping[int, Original],
+    before: Original | None,
+    new: Original,
+    *,
+    is_top_level: bool = False,
 ) -> Iterator[UnknownField]:
-    old = by_id.get(id(value), before)
+    """Yield the unknown fields of `new` and its parts, given what was in its place before."""
+    value, plain = new.value, new.plain
+    old = by_identity.get(id(value), before)
     if isinstance(plain, dict):
         if old is None or not isinstance(old.plain, dict) or type(value) is not type(old.value):
-            old = Original(value, plain)
-        for name, content in old.unknown.items():
-            yield UnknownField(plain, name, content)
+            old = new
+        if is_top_level or any(rule(old) == rule(new) is not None for rule in _RULES):
+            yield from (UnknownField(plain, *each) for each in old.unknown.items())
+        elif _id(old) != _id(new):
+            old = new  # The parts of another object are other objects too.
         for name, part in _fields(value, plain).items():
-            yield from _inherited(by_id, old.parts.get(name), part, plain[name])
+            yield from _inherited(by_identity, old.parts.get(name), Original(part, plain[name]))
     elif isinstance(plain, list):
         elements = [*old.parts.values()] if old and isinstance(old.plain, list) else []
-        new = [*map(Original, _elements(value, plain), plain)]
-        for element, after in _successors(elements, new):
-            yield from _inherited(by_id, element, after.value, after.plain)
+        for pair in _successors(elements, [*map(Original, _elements(value, plain), plain)]):
+            yield from _inherited(by_identity, *pair)
+
+
+def _id(each: Original) -> str | None:
+    """Return an object's field `id` as text, or None if it has none."""
+    found = each.plain.get("id") if isinstance(each.plain, dict) else None
+    return None if found is None else repr(found)
+
+
+_RULES: tuple[Callable[[Original], Hashable], ...] = (
+    lambda each: None if each.value is None else id(each.value),
+    lambda each: repr(each.plain),
+    _id,
+)
+"""Two objects are one if a rule gives both the same label. None equals no label."""
 
 
 def _successors(
     old: list[Original], new: list[Original]
 ) -> Iterator[tuple[Original | None, Original]]:
     """Pair each new element of a list with the one whose place it has taken, or with None."""
-    name = _identifying_field([each.plain for each in old])
-    rules: list[Callable[[list[Original]], Sequence[Hashable]]] = [
-        lambda elements: [None if each.value is None else id(each.value) for each in elements],
-        lambda elements: [repr(each.plain) for each in elements],
-        lambda elements: _unique_labels([each.plain for each in elements], name),
-    ]
-    for labels in rules:
-        places = _paired(labels(old), labels(new))
+    for rule in _RULES:
+        ours, theirs = [*map(rule, old)], [*map(rule, new)]
+        # An id that several elements have identifies none of them.
+        places = _paired(_unique(ours), _unique(theirs)) if rule is _id else _paired(ours, theirs)
         yield from ((old[at], new[to]) for at, to in places.items())
         taken = {*places.values()}
         old = [each for at, each in enumerate(old) if at not in places]
@@ -111,21 +144,8 @@ def _paired(ours: Sequence[Hashable], theirs: Sequence[Hashable]) -> dict[int, i
     return {at: free[label].popleft() for at, label in enumerate(ours) if free[label]}
 
 
-def _identifying_field(elements: list[Any]) -> str | None:
-    """Return a field that differs among JSON objects: preferably an id, and otherwise a text."""
-    objects = [each for each in elements if isinstance(each, dict)]
-    first = objects[0] if objects else {}
-
-    def rank(name: str) -> tuple[bool, bool]:
-        return name.rpartition("_")[2] != "id", not isinstance(first[name], str)
-
-    names = sorted(first, key=rank)
-    return next((name for name in names if None not in _unique_labels(objects, name)), None)
-
-
-def _unique_labels(elements: list[Any], name: str | None) -> list[str | None]:
-    """Label JSON objects by one field. A missing or repeated label becomes None."""
-    labels = [repr(it[name]) if isinstance(it, dict) and name in it else None for it in elements]
+def _unique(labels: Sequence[Hashable]) -> list[Hashable]:
+    """Replace the labels that occur more than once by None."""
     counts = Counter(labels)
     return [label if counts[label] == 1 else None for label in labels]
 

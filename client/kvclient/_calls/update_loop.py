@@ -23,8 +23,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from random import SystemRandom
-from typing import TypeAlias, TypeVar, cast
+from typing import Any, TypeAlias, TypeVar, cast
 
 from kvclient._base.key_names import Name
 from kvclient._base.ttl import TTL, ExpiresAt, Lifetime
@@ -41,6 +42,7 @@ from kvclient.errors import (
     Timeout,
     Unavailable,
     Uncertain,
+    unrepeatable,
 )
 from kvproto import kv_pb2 as pb
 from kvproto.formats.expiry import requested_expiry, stored_expiry
@@ -60,6 +62,8 @@ Merge: TypeAlias = Callable[[Sequence[bytes]], Value]
 ResultT = TypeVar("ResultT")
 Steps: TypeAlias = Generator[Operation, None, ResultT]
 """A generator of operations that returns a result. Each operation must finish before the next."""
+MakeResolvable: TypeAlias = Callable[[Uncertain, Callable[[], Steps[Any]]], None]
+"""Makes an error's `resolve` run the steps that complete its call."""
 
 _NO_QUORUM = (Unavailable, Timeout, Overloaded, CorruptData)
 """The errors of a read after which a read of fewer replicas, or a write, may still succeed."""
@@ -134,6 +138,7 @@ def updated(
     keep_ttl: bool = False,
     consistency: str | None = None,
     collection: bytes = b"",
+    make_resolvable: MakeResolvable = lambda *_: None,
 ) -> Steps[bytes | None]:
     """Yield the reads and writes of an update, and return the key's final value."""
     validation.require_callable("change", change)
@@ -143,7 +148,7 @@ def updated(
     quorum = 0 if is_read_optional else validation.quorum("r", r)
     level = validation.consistency_level(consistency, quorum or None)
     ttl_ms = validation.ttl_milliseconds(ttl)
-    update = _Update(keyspace, name, merge, quorum, level, ttl_ms, keep_ttl)
+    update = _Update(keyspace, name, merge, quorum, level, ttl_ms, keep_ttl, make_resolvable)
     return update.steps(change, is_read_optional=is_read_optional)
 
 
@@ -158,6 +163,7 @@ class _Update:
     level: str
     ttl_ms: Lifetime
     keep_ttl: bool
+    make_resolvable: MakeResolvable
 
     def steps(self, change: Change, *, is_read_optional: bool) -> Steps[bytes | None]:
         read = self._read(kinds.OPTIONAL_GET if is_read_optional else kinds.GET, self.quorum)
@@ -165,7 +171,14 @@ class _Update:
         if is_read_optional and isinstance(read.error, _NO_QUORUM):
             return (yield from self._change_without_quorum(change))
         value = _stored(change(merged_value(read, self.merge)))
-        value, write = yield from self._store(value, read)
+        value, write = yield from self._store(value, self._write(value, read), read)
+        return (yield from self._merge_concurrent(value, write))
+
+    def _resume(
+        self, value: bytes | None, write: Operation, read: Operation
+    ) -> Steps[bytes | None]:
+        """Continue an update whose write was uncertain."""
+        value, write = yield from self._store(value, write.resumed(), read)
         return (yield from self._merge_concurrent(value, write))
 
     def _change_without_quorum(self, change: Change) -> Steps[bytes | None]:
@@ -175,12 +188,14 @@ class _Update:
         value = _stored(change(None if read.error else merged_value(read, self.merge)))
         if value is None:
             responses.require_answer(read)  # A delete removes only the versions that were read.
-        value, _ = yield from self._store(value, read)
+        value, _ = yield from self._store(value, self._write(value, read), read)
         return value
 
-    def _store(self, value: bytes | None, read: Operation) -> Steps[tuple[bytes | None, Operation]]:
+    def _store(
+        self, value: bytes | None, write: Operation, read: Operation
+    ) -> Steps[tuple[bytes | None, Operation]]:
         """Write the changed value. Return the value and the write that were acknowledged."""
-        write = reported = self._write(value, read)
+        reported = write
         yield write
         while value is not None and is_crowded_out(write):
             read = self._read(read.kind, read.quorum)
@@ -194,7 +209,12 @@ class _Update:
             yield write
             if write.error is None or not isinstance(reported.error, Uncertain):
                 reported = write
-        responses.require_answer(reported)
+        try:
+            responses.require_answer(reported)
+        except Uncertain as error:
+            remaining = partial(self._resume, value, reported, read)
+            self.make_resolvable(unrepeatable(error), remaining)
+            raise
         return value, reported
 
     def _merge_concurrent(self, value: bytes | None, write: Operation) -> Steps[bytes | None]:

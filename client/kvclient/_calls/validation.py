@@ -19,7 +19,8 @@ from kvclient._base.advice import wrong_key, wrong_value
 from kvclient._base.key_names import Entry, Name
 from kvclient._base.tracing import trace_request
 from kvclient._base.ttl import NO_EXPIRY, TTL, ExpiresAt, Lifetime, ttl_seconds
-from kvclient._routing.kinds import DELETE, GET, INCREMENT, PUT, TOUCH
+from kvclient._routing.increments import Increment
+from kvclient._routing.kinds import DELETE, GET, PUT, TOUCH
 from kvclient._routing.operation import GET_EXPLAIN, PUT_EXPLICIT, Operation
 from kvclient._routing.regions import RegionOptions
 from kvclient.bounds import KEY_BYTES, KEYSPACE_BYTES, TIMEOUT_S, TTL_S, VALUE_BYTES
@@ -445,7 +446,7 @@ def increment(
     """Build an increment. The connection sets its deadline."""
     name = _name_of(collection, key)
     ttl_ms = 0 if ttl is None else ttl_milliseconds(ttl)
-    return Operation(keyspace, name, INCREMENT, ttl_ms=ttl_ms, by=amount(by))
+    return Increment(keyspace, name, amount(by), ttl_ms=ttl_ms)
 
 
 def amount(by: int) -> int:

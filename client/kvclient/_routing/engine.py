@@ -31,7 +31,7 @@ from kvclient._base.waiters import BatchWaiter
 from kvclient._routing.attempts import SHED_GAP_S, Attempts
 from kvclient._routing.conditional import FORGOTTEN, ConditionalOperation, NextStep
 from kvclient._routing.failure_detector import FailureDetector
-from kvclient._routing.increments import IncrementQueue
+from kvclient._routing.increments import Increment, IncrementQueue
 from kvclient._routing.kinds import FILL, INCREMENT
 from kvclient._routing.lost_writes import LostWrites
 from kvclient._routing.operation import PUT_EXPLICIT, ConnectionState, NodeConnection, Operation
@@ -43,6 +43,7 @@ from kvclient._routing.retry import (
     error_at_deadline,
     error_unsent,
     is_in_doubt,
+    limit_resumed,
 )
 from kvclient._routing.router import Router
 from kvclient._sessions.session import Session
@@ -103,7 +104,7 @@ class Engine:
             self.router, self.metrics, rng=rng, bounds=bounds, wake_at=lambda _: self._set_alarm()
         )
         self._losses = LostWrites(self.router, bounds, poll_hints=poll_hints, on_loss=on_loss)
-        self._increments = IncrementQueue(self, self.router, self.clock, random_bytes)
+        self.increments = IncrementQueue(self, self.router, self.clock, random_bytes)
         self._next_id = 1
         self._alarm_at = math.inf
         self._sweep_at = math.inf
@@ -123,6 +124,11 @@ class Engine:
         """
         if self._is_closed:
             self._refuse(operation, Unavailable(WAS_CLOSED))
+            return
+        if operation.kind.is_resumed and (
+            late := limit_resumed(operation, self.clock.wall_ms(now), self.clock.max_skew_ms, now)
+        ):
+            self._end(operation, late)
             return
         if operation.deadline <= now:
             self._refuse(operation, error_unsent(operation))
@@ -147,8 +153,8 @@ class Engine:
         self._next_id += 1
         self.pending[operation.id] = operation
         self.bytes_in_flight += operation.size
-        if operation.kind is INCREMENT:
-            self._increments.join(operation, now)
+        if type(operation) is Increment:
+            self.increments.join(operation, now)
         else:
             self.preparer.prepare(operation, self.session, now)
             self._attempts.begin(operation, now)
@@ -251,7 +257,7 @@ class Engine:
             else:
                 done.append(operation)
         self._end_all(done)
-        self._increments.send_waiting(now)
+        self.increments.send_waiting(now)
 
     def _on_verdict(self, operation: ConditionalOperation, now: float) -> bool:
         """Handle the response to a conditional operation. Return whether it is the result."""
@@ -326,7 +332,7 @@ class Engine:
             self._losses.on_refusal(operation, refusal, owners)
         elif self._has_wrong_time(operation, now):
             self.preparer.renew_times(operation, now)
-        self._increments.send_waiting(now)
+        self.increments.send_waiting(now)
 
     def _has_wrong_time(self, operation: Operation, now: float) -> bool:
         """Return whether a refused write needs a new timestamp, and can safely get one.
@@ -372,7 +378,7 @@ class Engine:
             self._sweep(now)
         if now >= self._poll_at:
             self._poll(now, late_s)
-        self._increments.send_waiting(now)
+        self.increments.send_waiting(now)
         self._set_alarm()
 
     def _watch(self, deadline: float, now: float) -> None:
@@ -542,9 +548,7 @@ class Engine:
             self._attempts.direct.end(operation)
 
     def _refuse(self, operation: Operation, error: KVError) -> None:
-        """Fail an operation that was not started. One that resumes an uncertain conditional write
-        stays uncertain.
-        """
+        """Fail an operation that was not started. One that resumes a write stays uncertain."""
         self._end(operation, Uncertain(str(error)) if operation.may_have_applied else error)
 
     def _end(self, operation: Operation, error: KVError | None) -> None:
@@ -552,6 +556,9 @@ class Engine:
         operation.error = error
         if error is not None and error.outcome == "uncertain":
             self.metrics.uncertain += 1
+            # If the write is resolved after a flush, it must not land in the emptied keyspace.
+            generation = self.router.generation_of(operation.keyspace)
+            operation.generation = operation.generation or generation
         waiter = operation.waiter
         assert waiter is not None
         if not waiter.done():

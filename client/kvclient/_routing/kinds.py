@@ -29,10 +29,12 @@ class Kind:
         is_recent: Whether older nodes reject `flag` as unknown. The client then tries other nodes.
         is_conditional: Whether the key's Paxos proposer decides the operation. It then goes to the
             key's first replica and is never hedged; see `kvclient._routing.conditional`.
+        needs_first_replica: Whether rival operations must meet at one coordinator.
         is_mergeable: Whether the write id gets the mark of `kvproto.formats.mergeable`.
         is_optional: Whether the call can go on without the result. The operation then fails as
             soon as one node misses its quorum, and gets only a share of the call's time.
         follows_session: Whether the request carries what the session has seen of the key.
+        is_resumed: Whether the operation is a further attempt of a write that ended as uncertain.
     """
 
     name: str
@@ -43,15 +45,23 @@ class Kind:
     may_restamp: bool = True
     is_recent: bool = False
     is_conditional: bool = False
+    needs_first_replica: bool = False
     is_mergeable: bool = False
     is_optional: bool = False
     follows_session: bool = True
+    is_resumed: bool = False
 
 
 @cache
 def optional(kind: Kind) -> Kind:
     """Return the variant of a kind that fails as soon as a node misses its quorum."""
     return replace(kind, name=f"optional {kind.name}", is_optional=True)
+
+
+@cache
+def resumed(kind: Kind) -> Kind:
+    """Return the variant of a kind that keeps the identity and the context of an earlier write."""
+    return replace(kind, may_restamp=False, follows_session=False, is_resumed=True)
 
 
 GET: Final = Kind("get", is_put=False, is_write=False, has_ttl=False, may_restamp=False)
@@ -63,7 +73,7 @@ OPTIONAL_GET: Final = optional(GET)
 SESSIONLESS_GET: Final = replace(OPTIONAL_GET, name="sessionless get", follows_session=False)
 MERGEABLE_PUT: Final = replace(PUT, name="mergeable put", is_mergeable=True)
 MERGEABLE_DELETE: Final = replace(DELETE, name="mergeable delete", is_mergeable=True)
-FILL: Final = Kind("fill", flag=pb.PUT_EXPLICIT, may_restamp=False)
+FILL: Final = Kind("fill", flag=pb.PUT_EXPLICIT, may_restamp=False, needs_first_replica=True)
 """The put of a value that `get_or_set` has computed. See `kvproto.formats.fills`."""
 TOUCH: Final = Kind("touch", flag=pb.PUT_TOUCH, is_recent=True)
 INCREMENT: Final = Kind("increment", flag=pb.PUT_INCREMENT)
@@ -79,6 +89,7 @@ CONDITIONAL_WRITE: Final = Kind(
     may_restamp=False,
     is_recent=True,
     is_conditional=True,
+    needs_first_replica=True,
     follows_session=False,  # The operation reads a quorum itself.
 )
 CONDITIONAL_READ: Final = replace(CONDITIONAL_WRITE, name="conditional read", is_write=False)

@@ -26,7 +26,7 @@ from kvclient._base.key_names import Name
 from kvclient._base.tracing import current
 from kvclient._base.ttl import Lifetime
 from kvclient._base.waiters import Waiter
-from kvclient._routing.kinds import Kind
+from kvclient._routing.kinds import Kind, resumed
 from kvclient.bounds import BOUNDS, Bounds
 from kvclient.errors import KVError, Reply
 from kvproto.formats.mergeable import mergeable_id
@@ -72,13 +72,11 @@ class Operation:
         flags: The caller's options: `GET_EXPLAIN`, or `PUT_EXPLICIT` if it supplied `context`.
         context: The versions that the write replaces.
         ttl_ms: The TTL of the write; 0 for the keyspace's default.
-        by: For an increment, the amount to add.
     """
 
     __slots__ = (
         "attempts",
         "began",
-        "by",
         "clock_offset_ms",
         "confidence",
         "connection",
@@ -137,7 +135,6 @@ class Operation:
         flags: int = 0,
         context: bytes = b"",
         ttl_ms: Lifetime = 0,
-        by: int = 0,
     ) -> None:
         self.keyspace, self.key = keyspace, key
         self.kind, self.is_put = kind, kind.is_put
@@ -146,7 +143,6 @@ class Operation:
         self.flags = kind.flag | flags
         self.context = context
         self.ttl_ms = ttl_ms
-        self.by = by
         key_bytes = len(key) if isinstance(key, bytes) else len(key.collection) + len(key.key)
         self.size = OVERHEAD_BYTES + key_bytes + (len(value) if value else 0)
         self.generation = 0
@@ -191,6 +187,19 @@ class Operation:
         self.is_weak = False
         self.clock_offset_ms = 0
         """For a TTL, the nodes' estimated time minus the event loop's when the expiry was set."""
+
+    def resumed(self) -> Operation:
+        """Return an operation that sends this uncertain write again, exactly as before."""
+        again = Operation(
+            self.keyspace, self.key, resumed(self.kind), value=self.value, quorum=self.quorum,
+            consistency=self.consistency, flags=self.flags, context=self.context,
+            ttl_ms=self.ttl_ms,
+        )  # fmt: skip
+        again.write_id, again.timestamp = self.write_id, self.timestamp
+        again.expires_ms, again.clock_offset_ms = self.expires_ms, self.clock_offset_ms
+        again.generation = self.generation
+        again.tries, again.may_have_applied = 1, True
+        return again
 
     def restart_write(self, write_id: bytes, timestamp: int) -> None:
         """Turn this into a new write of the same value, with the previous response's context."""

@@ -18,11 +18,14 @@ from random import Random
 
 from kvclient import errors
 from kvclient._base.key_names import Entry
+from kvclient._routing.kinds import COUNTER_TOTAL
 from kvclient._routing.operation import ConnectionState, Operation
 from kvclient.bounds import Bounds
 from kvclient.errors import KVError, Reply, with_reason
 from kvproto.formats.reasons import Reason
 from kvproto.formats.replica_answers import REACHED, REFUSED, code_of
+from kvproto.formats.timestamps import LOGICAL_BITS
+from kvproto.policy.counter_writers import writer_end_ms
 
 
 class Code(IntEnum):
@@ -64,6 +67,9 @@ EFFECT_POSSIBLE = frozenset({Code.UNCERTAIN, Code.TIMEOUT, Code.INTERNAL, Code.U
 """A write refused with one of these codes may have been applied, whatever its outcome field
 says.
 """
+
+_RETRY_SHARE = 0.75
+"""A resumed write is retried until its age is this share of the time for which it is recognised."""
 
 WAS_CLOSED = "the client was closed"
 OLDER = "the node's version of kvnode does not support collections, counters or touch: upgrade it"
@@ -180,8 +186,11 @@ def error_now(
 
 def _final_error(operation: Operation, refusal: Refusal) -> KVError:
     is_typed = refusal.code is Code.INVALID_REQUEST and refusal.reason is Reason.WRONG_TYPE
-    kind = errors.WrongType if is_typed else FINAL[refusal.code]
-    return refusal.as_error(kind, operation)
+    error = refusal.as_error(errors.WrongType if is_typed else FINAL[refusal.code], operation)
+    if is_typed:
+        advice = "use its handle, such as db.hash(key) or db.list(key)"
+        error.args = (f"{error}; {advice}",)
+    return error
 
 
 def overloaded(operation: Operation, refusal: Refusal) -> KVError:
@@ -219,6 +228,18 @@ def error_at_deadline(operation: Operation) -> KVError:
     if code is Code.TIMEOUT or (pending and code is not Code.UNAVAILABLE):
         return (refusal or _UNANSWERED).as_error(errors.Timeout, operation)
     return _known(operation, refusal)
+
+
+def limit_resumed(write: Operation, wall_ms: int, max_skew_ms: int, now: float) -> KVError | None:
+    """Return the error if a resumed write is too old to be sent. Otherwise shorten its deadline, so
+    that its retries end while the nodes still recognise it.
+    """
+    began_ms, kept_ms = write.timestamp >> LOGICAL_BITS, max_skew_ms
+    if write.flags & COUNTER_TOTAL.flag:
+        kept_ms = min(kept_ms, writer_end_ms(int.from_bytes(write.write_id[:8])) - began_ms)
+    age_ms = wall_ms - began_ms
+    write.deadline = min(write.deadline, now + (_RETRY_SHARE * kept_ms - age_ms) / 1000)
+    return errors.too_late_to_resolve(age_ms, kept_ms)
 
 
 def error_unsent(

@@ -296,6 +296,10 @@ class Router:
         level = consistency or self.consistency
         return level == "local" if level else keyspace in self._local_keyspaces
 
+    def local_region(self, keyspace: str) -> str:
+        """Return the one of several regions that serves a keyspace alone, or "" if none does."""
+        return self.region if self.is_multi_region and self._is_local(keyspace, "") else ""
+
     def crosses_regions(self, operation: Operation) -> bool:
         """Return whether an operation may have to wait for another region."""
         return self.is_multi_region and (
@@ -370,10 +374,10 @@ class Router:
                 reads[key] = 1
             else:
                 reads.clear()
-            if not operation.kind.is_conditional:
+            if not operation.kind.needs_first_replica:
                 return self._prefer_open_frame(owners, operation)  # the common case
-            if not self.is_multi_region:
-                return owners[0]  # the key's proposer
+            if not (self.is_multi_region and operation.kind.is_conditional):
+                return owners[0]
         order = self.candidates(operation)
         if self.slow:
             order = tuple(sorted(order, key=self.slow.__contains__))

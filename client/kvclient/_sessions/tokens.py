@@ -18,6 +18,7 @@ from struct import Struct
 from typing import NamedTuple
 
 from kvclient._base.key_names import Entry, Name
+from kvclient._base.url_text import from_url_text
 
 _PLAIN, _WITH_COLLECTIONS = 1, 2
 _HEAD = Struct("<B16sBII")  # format, cluster id, log2 of partitions, key count, watermark count
@@ -134,7 +135,7 @@ class _Fields:
 
 def _inflated(exported: str, most: int) -> bytes:
     inflate = zlib.decompressobj()
-    data = inflate.decompress(base64.urlsafe_b64decode(exported.encode("ascii")), most)
+    data = inflate.decompress(from_url_text(exported), most)
     if not inflate.eof:
         raise ValueError("truncated, or above the size limit for session tokens")
     return data

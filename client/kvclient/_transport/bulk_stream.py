@@ -7,6 +7,7 @@ either stream can answer a request sent on either. The main stream handles recon
 
 Invariants:
 - Each frame holds one large operation.
+- A stream whose connection has failed silently is ended, although the main stream still responds.
 - The end of the stream is reported once, whatever its cause.
 """
 
@@ -75,6 +76,7 @@ class BulkStream:
         self._has_received = self._is_refused = False
         self._stream: ClientEnd | None = None
         self._progress: TransferProgress | None = None
+        self._probed_at = 0.0
         self._task = self._loop.create_task(self._run(), name=f"kvclient bulk {connection.node}")
 
     def wake(self) -> None:
@@ -89,6 +91,23 @@ class BulkStream:
     def last_activity_at(self, now: float) -> float:
         """Return the time of the node's last activity on this stream."""
         return 0.0 if self._progress is None else self._progress.last_at(now)
+
+    def probe(self, now: float, main_at: float) -> None:
+        """Ping a quiet stream, and end it if the node has long responded only on the main stream.
+
+        Args:
+            now: The current time.
+            main_at: The time of the node's last activity on the main stream.
+        """
+        if self._stream is None:
+            return
+        bounds, active_at = self._connection.bounds, self.last_activity_at(now)
+        if self._probed_at <= active_at:
+            if now - active_at >= bounds.silence_ms / 1000:
+                self._probed_at = now
+                self._stream.ping_nowait()
+        elif main_at - self._probed_at >= bounds.reset_ms / 1000:
+            self._stream.cancel()
 
     async def close(self) -> None:
         """Close the stream without calling `on_end`."""

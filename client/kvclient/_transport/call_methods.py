@@ -8,6 +8,7 @@ from typing import Generic, NamedTuple, TypeVar
 from kvclient import errors
 from kvclient.errors import KVError, with_reason
 from kvproto import kv_pb2 as pb
+from kvproto.formats.reasons import Reason
 from kvproto.formats.released_texts import Carrier, decode_reason
 from kvproto.formats.replica_answers import UNREACHED
 from kvproto.transport.status import Code, StreamEnded
@@ -57,13 +58,16 @@ def _page_error(failure: pb.Failure) -> KVError | StreamEnded:
     reason = decode_reason(Carrier.FAILURE, failure.message, failure.reason)
     if failure.code in _FINAL_PAGE_ERRORS:
         return with_reason(_FINAL_PAGE_ERRORS[failure.code](failure.message), reason)
+    if reason is Reason.DATA_LOST:
+        return with_reason(errors.CorruptData(failure.message), reason)
     missing = sorted(reply.node for reply in failure.replies if reply.answer == UNREACHED)
     down = f" (down: {', '.join(missing)})" if missing else ""
     return StreamEnded(Code.UNAVAILABLE, failure.message + down, reason)
 
 
 def _command_error(failure: pb.Failure) -> KVError:
-    return COMMAND_ERRORS.get(failure.code, errors.Unavailable)(failure.message)
+    error = COMMAND_ERRORS.get(failure.code, errors.Unavailable)(failure.message)
+    return with_reason(error, decode_reason(Carrier.FAILURE, failure.message, failure.reason))
 
 
 SCANS = Method("/kvnode.v1.KV/Lists", pb.ListResponse.FromString, _page_error)

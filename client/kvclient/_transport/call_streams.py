@@ -35,7 +35,7 @@ of this time, the stream is closed.
 _PROBE_S = 1.0
 """The least time between two attempts to reconnect to a failing node in the background."""
 _NODE_CLOSED = Status(Code.UNAVAILABLE, "the node closed the stream")
-_TIMED_OUT = Status(Code.DEADLINE_EXCEEDED, "timed out waiting for a response")
+TIMED_OUT = Status(Code.DEADLINE_EXCEEDED, "timed out waiting for a response")
 
 
 class CallStreams(Generic[ResponseT]):
@@ -53,12 +53,13 @@ class CallStreams(Generic[ResponseT]):
         """Return the stream to a node, and open a new one if there is none that takes calls."""
         stream = self._latest.get(address)
         if stream is None or stream.is_over:
-            stream = self._latest[address] = CallStream(
-                self._method, address, self._tls, self.cluster_id, is_retry=stream is not None
-            )
+            stream = self._latest[address] = self._open(address, is_retry=stream is not None)
             self._tasks.add(stream.task)
             stream.task.add_done_callback(self._tasks.discard)
         return stream
+
+    def _open(self, address: str, *, is_retry: bool) -> CallStream[ResponseT]:
+        return CallStream(self._method, address, self._tls, self.cluster_id, is_retry=is_retry)
 
     def is_failing(self, address: str) -> bool:
         """Return whether other nodes should be preferred, and if so reconnect now and then."""
@@ -67,7 +68,7 @@ class CallStreams(Generic[ResponseT]):
         is_due = asyncio.get_running_loop().time() > stream.opened_at + _PROBE_S
         if stream.is_over and is_due and not self._is_stopped:
             stream = self.stream_to(address)
-        return stream.is_over or (stream.is_retry and not stream.is_ready)
+        return stream.is_failing
 
     def stop(self) -> None:
         """Cancel all streams without waiting."""
@@ -96,6 +97,8 @@ class CallStream(Generic[ResponseT]):
         self._method, self._tls, self._cluster_id = method, tls, cluster_id
         self._loop = asyncio.get_running_loop()
         self.is_retry, self.opened_at = is_retry, self._loop.time()
+        self.greeted_at = self.opened_at
+        self._wire: ClientEnd | None = None
         self.is_ready = False
         """Whether the stream is connected, and the node has answered any greeting."""
         self._is_leaving = False
@@ -113,6 +116,16 @@ class CallStream(Generic[ResponseT]):
     def is_over(self) -> bool:
         """Whether the stream takes no further calls."""
         return self._is_leaving or self.task.done()
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether other nodes should be preferred."""
+        return self.is_over or (self.is_retry and not self.is_ready)
+
+    @property
+    def received_at(self) -> float:
+        """When the node last sent any bytes, as a time of the event loop."""
+        return 0.0 if self._wire is None else self._wire.received_at
 
     def call(
         self,
@@ -135,13 +148,24 @@ class CallStream(Generic[ResponseT]):
             text = f"a request of {len(data):,} bytes is too large to send"
             answer.set_result(InvalidRequest(text))
             return answer
-        self._waiting[number], self._unsent[number] = answer, data
-        self._has_unsent.set()
+        self._waiting[number] = answer
+        self._send(number, data)
         timer = None
         if deadline is not None:
-            timer = self._loop.call_at(deadline, self._fail, number, _TIMED_OUT)
+            timer = self._loop.call_at(deadline, self._fail, number, TIMED_OUT)
         answer.add_done_callback(partial(self._on_call_ended, number, timer))
         return answer
+
+    def flush(self) -> None:
+        """Write the queued requests now instead of in the loop's next pass, if there is room."""
+        while self._unsent and self.is_ready and self._wire and self._wire.is_writable:
+            self._wire.write_nowait(self._unsent.pop(next(iter(self._unsent))))
+
+    def _send(self, number: int, data: bytes) -> None:
+        """Queue a message behind all others. It replaces an unsent one with the same id."""
+        self._unsent.pop(number, None)
+        self._unsent[number] = data
+        self._has_unsent.set()
 
     def _on_call_ended(self, number: int, timer: asyncio.TimerHandle | None, _: object) -> None:
         if timer is not None:
@@ -149,8 +173,7 @@ class CallStream(Generic[ResponseT]):
         if self._waiting.pop(number, None) is not None:
             was_sent = self._unsent.pop(number, None) is None
             if was_sent and self._method.cancellation:
-                self._unsent[number] = self._method.cancellation(number)
-                self._has_unsent.set()
+                self._send(number, self._method.cancellation(number))
         if self._is_leaving and not self._waiting:
             self.task.cancel()
 
@@ -167,8 +190,14 @@ class CallStream(Generic[ResponseT]):
         for number in list(self._waiting):
             self._fail(number, self._why)
 
+    def _on_message(self, response: ResponseT) -> None:
+        """Look at a message before it is handled. The first may be the answer to the greeting."""
+
+    def _on_ready(self) -> None:
+        """Note that the stream has become ready."""
+
     def _on_response(self, data: bytes) -> None:
-        response = self._method.parse(data)
+        self._on_message(response := self._method.parse(data))
         if _is_closing(response):
             self._is_leaving = True
             if not self._waiting:
@@ -184,13 +213,14 @@ class CallStream(Generic[ResponseT]):
     async def _run(self, address: str) -> None:
         """Connect, and read responses until the stream ends."""
         try:
-            stream = await dial(
+            self._wire = stream = await dial(
                 address, self._method.path, timeout_s=_QUIET_S, quiet_s=_QUIET_S, tls=self._tls
             )
             try:
                 if self._method.greeting:
                     await self._greet(stream, self._method.greeting(self._cluster_id))
                 self.is_ready = True
+                self._on_ready()
                 writer = asyncio.create_task(self._write(stream))
                 try:
                     await stream.read_each(self._on_response)
@@ -204,10 +234,11 @@ class CallStream(Generic[ResponseT]):
 
     async def _greet(self, stream: ClientEnd, greeting: bytes) -> None:
         """Wait until the node has answered the greeting, or raise StreamEnded."""
+        self.greeted_at = self._loop.time()
         await stream.write(greeting)
         if (data := await stream.read()) is None:
             raise StreamEnded(*_NODE_CLOSED)
-        response = self._method.parse(data)
+        self._on_message(response := self._method.parse(data))
         if _is_closing(response):
             raise StreamEnded(*_NODE_CLOSED)
         if response.failure.code == pb.UNAVAILABLE:

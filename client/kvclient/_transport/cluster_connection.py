@@ -27,8 +27,9 @@ from kvclient._routing.regions import NO_REGION_OPTIONS, RegionOptions, own_regi
 from kvclient._routing.router import Member, Topology
 from kvclient._sessions.session import Session
 from kvclient._transport.auth_check import REPLACED, Rejection
-from kvclient._transport.call_methods import COMMANDS, FEEDS, SCANS
+from kvclient._transport.call_methods import FEEDS, SCANS
 from kvclient._transport.call_streams import CallStreams
+from kvclient._transport.command_attempts import CommandAttempts
 from kvclient._transport.conflict_merge import merged_conflicts
 from kvclient._transport.discovery import POLL_S, Discovery
 from kvclient._transport.loop_thread import CLOSED
@@ -85,14 +86,17 @@ class ClusterConnection:
         self.unary = UnaryCaller(tls)
         self.pages = CallStreams(SCANS, tls)
         self.feeds = CallStreams(FEEDS, tls)
-        self.commands = CallStreams(COMMANDS, tls)
+        self.commands = CommandAttempts(self, lambda: self.unary.round_trip_s)
         self._tasks: set[asyncio.Task[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._next_hint_poll_at = self._next_loss_warning_at = 0.0
         self.discovery = Discovery(self)
         self.closed: asyncio.Future[None] = self._loop.create_future()
         """Completes when the client closes, to wake the calls that are waiting."""
-        self.engine = Engine(
+        self.region_left: asyncio.Future[None] = self._loop.create_future()
+        """Completes when the client closes, or leaves the region in use. It is then replaced."""
+        self.closed.add_done_callback(lambda _: self.region_left.set_result(None))
+        self.engine: Engine = Engine(
             session=session,
             rng=Random(),
             random_bytes=os.urandom,
@@ -270,7 +274,7 @@ class ClusterConnection:
             if session.is_bound and session.cluster_id != topology.cluster_id:
                 raise ClusterReplaced(REPLACED)  # The client connects again, as after a fork.
             self.bind(session, topology)
-        self.unary.cluster_id = self.commands.cluster_id = topology.cluster_id
+        self.unary.cluster_id = self.commands.streams.cluster_id = topology.cluster_id
         old, self._streams = self._streams, {}
         for member in topology.members:
             stream = old.get(member.number)
@@ -308,6 +312,9 @@ class ClusterConnection:
         )
         self.engine.router.move_to(region)
         self.engine.resend_pending(self._loop.time())
+        if not self.closed.done():
+            self.region_left.set_result(None)
+            self.region_left = self._loop.create_future()
 
     async def _retire(self, stream: NodeStream) -> None:
         """Close the stream to a node that left or moved, and reroute its outstanding operations."""
@@ -499,16 +506,19 @@ class ClusterConnection:
             stream.stop()
         self.pages.stop()
         self.feeds.stop()
-        self.commands.stop()
+        self.commands.streams.stop()
         for task in self._tasks:
             task.cancel()
 
     async def close(self) -> None:
         """Stop, and wait until all streams and tasks have ended. Idempotent."""
-        self.stop()  # Stop before the first await, at which the caller may be cancelled.
+        try:
+            await self.commands.finish()
+        finally:
+            self.stop()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         closing = [stream.close() for stream in self._streams.values()]
-        closing += self.pages.close(), self.feeds.close(), self.commands.close()
+        closing += self.pages.close(), self.feeds.close(), self.commands.streams.close()
         await asyncio.gather(*closing, return_exceptions=True)
 
     def _set_alarm(self, when: float) -> None:

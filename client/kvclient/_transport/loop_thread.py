@@ -8,7 +8,7 @@ call. A signal handler can raise an exception between any two bytecodes of the m
 would leave the engine's state, which other threads share, half updated.
 
 Invariants:
-- The thread runs while at least one client is open.
+- The thread runs while at least one client is open. In uWSGI's master it runs only during calls.
 - Many submissions cost one wake-up, and no submission is lost, even on Ctrl-C.
 - No call waits for a thread that has ended, whether the last client was closed or the interpreter
   is exiting.
@@ -23,13 +23,13 @@ import socket
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from kvclient._base.forks import ForkAware, leave, notice_fork, survive, warn_of_unsafe_forks
+from kvclient._base.forks import ForkAware, forks_unsafely, leave, notice_fork, survive
 from kvclient._base.threads import Waiter
 from kvclient.errors import KVError, Timeout, Uncertain
 from kvproto.process.native import native_lock, native_selector, start_native_thread
@@ -69,7 +69,7 @@ def _stuck(*, may_write: bool) -> KVError:
     return error
 
 
-class _RealTimeLoop(asyncio.SelectorEventLoop):
+class RealTimeLoop(asyncio.SelectorEventLoop):
     """An event loop whose timers fire even while a test has frozen time."""
 
     time = staticmethod(monotonic)
@@ -122,7 +122,6 @@ class LoopThread:
     """An event loop in a daemon thread."""
 
     def __init__(self) -> None:
-        warn_of_unsafe_forks()
         self.users = 0
         self._submitted: deque[Callable[[], object]] = deque()
         self._drained = 0
@@ -132,6 +131,8 @@ class LoopThread:
         `_drained` is lower, the loop need not be woken again.
         """
         self._has_ended = False
+        self._is_parked = False
+        """Whether the loop has stopped only until another thread runs it."""
         self._ident: int | None = None
         """The thread's identifier while it runs. A later thread may get the same one."""
         self._failure: Exception | None = None
@@ -144,7 +145,7 @@ class LoopThread:
 
     def _open(self) -> None:
         """Create the loop in its own thread, to which gevent ties its sockets."""
-        self.loop: asyncio.AbstractEventLoop = _RealTimeLoop(native_selector())
+        self.loop: asyncio.AbstractEventLoop = RealTimeLoop(native_selector())
         # A socket pair of our own wakes the loop. `call_soon_threadsafe` would also allocate a
         # handle, copy the context and make one more system call for each wake-up.
         self._wake_reader, self._wake_writer = socket.socketpair()
@@ -286,20 +287,28 @@ class LoopThread:
             return
         finally:
             self._starting.release()
+        self._serve()
+
+    def _serve(self) -> None:
+        self._ident = threading.get_ident()
         asyncio.set_event_loop(self.loop)
         try:
             self.loop.run_forever()
         finally:
-            # Set the flag first, so that new submissions are refused while those already queued
-            # still run.
-            self._has_ended = True
-            self.loop.call_soon(self._drain)
-            self.loop.run_until_complete(self._end_tasks())
-            self.loop.run_until_complete(self.loop.shutdown_asyncgens())
-            self.loop.close()
-            self._wake_writer.close()
-            self._wake_reader.close()
+            if not self._is_parked:
+                self._end()
             self._ident = None
+
+    def _end(self) -> None:
+        # Set the flag first, so that new submissions are refused while those already queued still
+        # run.
+        self._has_ended = True
+        self.loop.call_soon(self._drain)
+        self.loop.run_until_complete(self._end_tasks())
+        self.loop.run_until_complete(self.loop.shutdown_asyncgens())
+        self.loop.close()
+        self._wake_writer.close()
+        self._wake_reader.close()
 
     async def _end_tasks(self) -> None:
         """Cancel the remaining tasks, as asyncio.run does, because a caller may be waiting for
@@ -335,12 +344,64 @@ class LoopThread:
                 self._due = self._drained + 1
 
 
+class _ParkingLoopThread(LoopThread):
+    """A loop whose thread ends whenever no call is waiting, for as long as `forks_unsafely`.
+
+    The connections stay open. To them, the time between two calls is a pause of the process.
+    """
+
+    def __init__(self) -> None:
+        self._callers, self._callers_lock = 0, threading.RLock()
+        super().__init__()
+
+    def run_and_wait(self, *arguments: Any, **options: Any) -> None:
+        with self._running():
+            super().run_and_wait(*arguments, **options)
+
+    def call(self, work: Coroutine[Any, Any, T], timeout_s: float, *, may_write: bool = True) -> T:
+        with self._running():
+            return super().call(work, timeout_s, may_write=may_write)
+
+    def finish(self, work: Coroutine[Any, Any, None], *, timeout_s: float) -> None:
+        with self._running():
+            super().finish(work, timeout_s=timeout_s)
+
+    def stop(self) -> None:
+        with self._running():
+            super().stop()
+
+    @contextmanager
+    def _running(self) -> Iterator[None]:
+        if threading.get_ident() == self._ident or sys.is_finalizing():
+            yield
+            return
+        try:
+            with self._callers_lock:
+                self._callers += 1
+                if self._is_parked:
+                    self._join(CLOSE_S)
+                    self._is_parked = False
+                    self._join = start_native_thread(self._serve, "kvclient")
+            yield
+        finally:
+            with self._callers_lock:
+                self._callers -= 1
+                if not (self._callers or self._has_ended) and forks_unsafely():
+                    self.post(self._park)
+                    self._join(CLOSE_S)
+
+    def _park(self) -> None:
+        if not self._callers:
+            self._is_parked = True
+            self.loop.stop()
+
+
 def acquire() -> LoopThread:
     """Return the process's loop thread, starting it for the first user."""
     notice_fork()
     with _process.lock:
         if _process.thread is None:
-            _process.thread = LoopThread()
+            _process.thread = _ParkingLoopThread() if forks_unsafely() else LoopThread()
         _process.thread.users += 1
         return _process.thread
 

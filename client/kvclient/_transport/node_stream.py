@@ -393,6 +393,8 @@ class NodeStream:
         if is_bulk_active and max(main_at, self._pinged_at) <= ping_due_at:
             self._pinged_at = now
             self._stream.ping_nowait()
+        if self._bulk is not None:
+            self._bulk.probe(now, main_at)
         return main_at, bulk_at
 
     async def _probe_until_responsive(self) -> None:

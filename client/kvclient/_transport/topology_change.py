@@ -7,13 +7,16 @@
 Invariants:
 - One call applies its change at most once, however many nodes receive it.
 - An error has the outcome `not applied` only if every request of the call has ended with a refusal.
+- No node proposes the change after the call's timeout, however late its request arrives.
 - When a call returns, this client routes by a topology that includes the change.
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Iterable, Sequence
+from copy import deepcopy
 from dataclasses import astuple
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
@@ -111,7 +114,11 @@ async def make(
     """
     attempts = _ChangeAttempts(
         pb.ChangeTopologyRequest(
-            id=os.urandom(_ID_BYTES), epoch=epoch, changes=changes, cluster_id=cluster.cluster_id
+            id=os.urandom(_ID_BYTES),
+            epoch=epoch,
+            changes=changes,
+            cluster_id=cluster.cluster_id,
+            absent_in_epoch=cluster.topology.epoch,
         ),
         cluster.unary,
     )
@@ -195,17 +202,21 @@ class _ChangeAttempts:
         Raises:
             StreamEnded: This node could not confirm the change, but another node may.
         """
-        if self._final is not None and not self._may_be_made:
-            # Only the requests in flight are awaited. A new one could only cause more doubt.
-            raise StreamEnded(*self._refusals.get(address, _REFUSED_ELSEWHERE))
-        if left_s < LAST_S and self._refusals and not self._may_be_made:
-            raise StreamEnded(*self._refusals.get(address, _TOO_LATE))
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + left_s
+        self._require_worth_sending(address, left_s)
+        status = await self._status_of(address, left_s)
+        self._require_worth_sending(address, left_s := deadline - loop.time())
+        if not self.is_in_doubt:
+            self._request.absent_in_epoch = max(self._request.absent_in_epoch, status.epoch)
         # Shorten the timeout slightly, so that the node's response arrives before the deadline.
-        left_s = time_left_ms(left_s) / 1000
+        left_ms = time_left_ms(left_s)
+        left_s, change = left_ms / 1000, deepcopy(self._request)
+        change.until_ms = status.wall_ms and status.wall_ms + left_ms
         self._in_flight += 1
         try:
             made = await self._unary.call(
-                address, "ChangeTopology", self._request, pb.ChangeTopologyResponse, left_s
+                address, "ChangeTopology", change, pb.ChangeTopologyResponse, left_s
             )
         except StreamEnded as ended:
             self._in_flight -= 1
@@ -234,6 +245,28 @@ class _ChangeAttempts:
                 Code.UNAVAILABLE, f"has not applied the new topology (epoch {made.epoch}) yet"
             )
         return known
+
+    def _require_worth_sending(self, address: str, left_s: float) -> None:
+        if self._final is not None and not self._may_be_made:
+            # Only the requests in flight are awaited. A new one could only cause more doubt.
+            raise StreamEnded(*self._refusals.get(address, _REFUSED_ELSEWHERE))
+        if left_s < LAST_S and self._refusals and not self._may_be_made:
+            raise StreamEnded(*self._refusals.get(address, _TOO_LATE))
+
+    async def _status_of(self, address: str, left_s: float) -> pb.Status:
+        """Return a node's epoch and its own time, by which a deadline holds whatever its clock.
+
+        The status is empty if the node rejects the caller. The node can then only confirm an
+        earlier attempt, which may be what has ended the caller's login.
+        """
+        request = pb.GetStatusRequest()
+        try:
+            return await self._unary.call(address, "GetStatus", request, pb.Status, left_s)
+        except StreamEnded as ended:
+            if ended.status.code in (Code.UNAUTHENTICATED, Code.PERMISSION_DENIED):
+                return pb.Status()
+            self._refusals[address] = ended.status
+            raise
 
     def _use_new_password(self) -> None:
         """If the change set the caller's own password, open later connections with the new one."""

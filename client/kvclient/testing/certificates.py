@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from kvclient.testing.files import KitError, NodeFiles
+from kvclient.testing import environment
+from kvclient.testing.files import CERTS, KitError, NodeFiles
 
 
 def make_certificates(command: Sequence[str], folder: Path, nodes: Iterable[NodeFiles]) -> None:
@@ -29,3 +30,14 @@ def make_certificates(command: Sequence[str], folder: Path, nodes: Iterable[Node
     )
     if made.returncode:
         raise KitError(f"cannot create the certificates: {made.stderr.strip()}")
+
+
+def use(folder: Path | None) -> Callable[[], None]:
+    """Point KVNODE_CERTS to the certificates in a cluster's directory, or unset it for None.
+
+    KVNODE_URL and the login are unset in both cases.
+
+    Returns:
+        A function that restores the previous values.
+    """
+    return environment.use(certs=None if folder is None else folder / CERTS)

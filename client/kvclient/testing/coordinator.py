@@ -6,11 +6,11 @@ partition, or show that one replica is stale. These requests go to one node, and
 
 from __future__ import annotations
 
-import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 from kvclient.results import WriteResult
+from kvclient.testing._real_time import run_in_real_time
 from kvclient.testing.files import KitError, NodeFiles
 from kvproto import kv_pb2
 from kvproto.transport.status import StreamEnded
@@ -68,7 +68,7 @@ class Coordinator:
         path = f"/kvnode.v1.KV/{method}"
 
         def call() -> bytes:
-            return asyncio.run(
+            return run_in_real_time(
                 call_unary(self.node.address, path, request, timeout_s=_TIMEOUT_S, tls=usual())
             )
 

@@ -7,11 +7,29 @@ cluster, or present that cluster's credentials to a test cluster.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 
-from kvproto.text.url import VARIABLE
+from kvproto.text.url import VARIABLE, from_environment, read_url
+
+_test_addresses: set[str] = set()
+"""The addresses of the nodes and routes of all clusters that this process has opened."""
+
+
+def add_test_addresses(addresses: Iterable[str]) -> None:
+    """Record that these addresses lead to a test cluster."""
+    _test_addresses.update(addresses)
+
+
+def foreign_seeds() -> tuple[str, ...]:
+    """Return the seeds in KVNODE_URL, unless it is unset, invalid or names a test cluster."""
+    try:
+        seeds = read_url(from_environment()).seeds
+    except ValueError:
+        return ()
+    addresses = {seed.replace("localhost:", "127.0.0.1:") for seed in seeds}
+    return () if addresses <= _test_addresses else tuple(seeds)
 
 
 def use(*, certs: Path | str | None = None, url: str | None = None) -> Callable[[], None]:

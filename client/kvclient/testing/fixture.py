@@ -23,7 +23,9 @@ from contextlib import suppress
 
 import pytest
 
+from kvclient._base import observers
 from kvclient.testing import open_clients
+from kvclient.testing._url_guard import UrlGuard
 from kvclient.testing.call_faults.reports import naming_the_fault
 from kvclient.testing.cluster import Cluster
 from kvclient.testing.probes import lacks
@@ -32,6 +34,7 @@ from kvproto.text.url import from_environment, read_url
 
 _CLUSTER = pytest.StashKey[Cluster]()
 _SHARED = pytest.StashKey[SharedCluster]()
+_GUARD = pytest.StashKey[UrlGuard]()
 _SETTING = "shared_kvcluster"
 _LOG_TAIL = 4_000
 _MARKER = "kvcluster(nodes=3, **options): the arguments of Cluster for the kvcluster fixture"
@@ -65,6 +68,10 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
             f"the setting {_SETTING} must be arguments of Cluster, such as `nodes = 5`: {error}"
         ) from error
     config.add_cleanup(shared.close)
+    config.stash[_GUARD] = guard = UrlGuard()
+    pluginmanager.register(guard)
+    observers.of_seeds.append(guard.on_client)
+    config.add_cleanup(lambda: observers.of_seeds.remove(guard.on_client))
 
 
 def _refuse_earlier_clients() -> None:
@@ -104,6 +111,7 @@ def shared_kvcluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
             f"put the arguments into the pytest setting {_SETTING}",
             pytrace=False,
         )
+    request.config.stash[_GUARD].guard_test()
     cluster = request.node.stash[_CLUSTER] = request.config.stash[_SHARED].for_next_test()
     yield cluster
     cluster.undo_faults()  # Fixtures with a wider scope may use the cluster before the next reset.
@@ -119,6 +127,7 @@ def _reset_shared_kvcluster_first(request: pytest.FixtureRequest) -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Start the shared cluster before any fixture, such as one that starts the application."""
     if "shared_kvcluster" in getattr(item, "fixturenames", ()) and _SHARED in item.config.stash:
+        item.config.stash[_GUARD].guard_test()
         item.config.stash[_SHARED].started()
 
 

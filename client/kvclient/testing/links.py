@@ -21,6 +21,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from kvclient.testing._real_time import wait_for_exit
 from kvclient.testing.files import KitError
 from kvclient.testing.shapes import Flow
 
@@ -131,9 +132,7 @@ class Links(_RelayCommands):
         with self._lock:
             with contextlib.suppress(OSError):  # the relay may have died with a command unread
                 stdin.close()
-            try:
-                self._process.wait(_END_S)
-            except subprocess.TimeoutExpired:
+            if not wait_for_exit(self._process, _END_S):
                 self._process.kill()
                 self._process.wait()
             stdout.close()

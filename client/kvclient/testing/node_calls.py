@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from typing import BinaryIO
 
+from kvclient.testing._real_time import run_in_real_time
 from kvclient.testing.files import KitError
 from kvclient.testing.process import NodeProcess
 from kvproto import kv_pb2 as pb
@@ -55,7 +56,7 @@ def _fetch(nodes: Sequence[NodeProcess], method: str) -> dict[str, bytes]:
         await asyncio.gather(*map(fetch, nodes))
 
     with ThreadPoolExecutor(1) as thread:
-        thread.submit(lambda: asyncio.run(fetch_all())).result()
+        thread.submit(lambda: run_in_real_time(fetch_all())).result()
     return responses
 
 

@@ -9,7 +9,6 @@ Invariants:
 
 from __future__ import annotations
 
-import contextlib
 import http.client
 import importlib.util
 import os
@@ -20,25 +19,27 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from pathlib import Path
 from signal import SIGCONT, SIGKILL, SIGSTOP, SIGTERM
 from typing import Literal, TypeAlias
 
+from kvclient.testing._real_time import wait_for_exit
 from kvclient.testing.files import FAULTS_VARIABLE, KitError, NodeFiles
 from kvclient.testing.ports import HTTP_PORT_OFFSET
 from kvproto.formats.reasons import Reason
 from kvproto.formats.released_texts import Carrier, decode_reason
+from kvproto.process.real_time import monotonic
 from kvproto.process.signals import deferred
-from kvproto.transport.ready_probe import ReadyResponse, probe_ready
+from kvproto.process.spawn import spawn_node
+from kvproto.transport.ready_probe import ReadyResponse, http_connection, poll_starting, probe_ready
 from kvproto.transport.tls import TLS
 
 END_S = 20.0
 """Seconds that a node may take to finish its requests, sync and exit."""
+_HOST = "127.0.0.1"
 _PAUSE_S = 5.0
 _POLL_S, _LONGEST_POLL_S = 0.01, 0.1
 _CATCH_UP_POLL_S = 0.02
-_READY_ANSWER_S = 1.0
 _PAGE_ANSWER_S = 5.0
 """A busy node can take over a second to render its thousands of metrics."""
 _LOG_TAIL = 2_000
@@ -104,7 +105,6 @@ class NodeProcess:
         self._is_exit_expected = False
         self._is_exit_reported = False
         self._earlier_crashes: list[str] = []
-        self._progress = 0
         self._command = [*command]
         self._environment = environment_for(files, environment)
         self._child: subprocess.Popen[bytes] | None = None
@@ -154,16 +154,8 @@ class NodeProcess:
         self._earlier_crashes = self.unreported_crashes()
         self.is_paused = self._is_exit_expected = self._is_exit_reported = False
         self.files.folder.mkdir(parents=True, exist_ok=True)
-        # An interrupt inside `Popen` would leave a process whose pid nobody knows.
-        with deferred(), self.files.complaints.open("wb") as complaints:
-            self._child = subprocess.Popen(
-                self._command,
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,  # The node writes the same text to its log file.
-                stderr=complaints,
-                start_new_session=True,  # so that Ctrl-C reaches only this process
-                env=self._environment,
-            )
+        with deferred():
+            self._child = spawn_node(self._command, self._environment, self.files.complaints)
         return self._child.pid
 
     def is_ready(self) -> bool:
@@ -174,14 +166,14 @@ class NodeProcess:
         Raises:
             KitError: The node has died. The message includes the end of its log.
         """
+        return self._is_ready_given(self._probe())
+
+    def _is_ready_given(self, response: ReadyResponse | None) -> bool:
         if self.standing == "outside" or self._has_left:
             return True
         if self.pid is None:
             raise self._died()
-        if (response := self._probe()) is None:
-            return False
-        self._progress = response.progress
-        return response.is_serving or self.standing == "joining"
+        return response is not None and (response.is_serving or self.standing == "joining")
 
     def wait_ready(self, timeout_s: float) -> None:
         """Wait until `is_ready` is true. The timeout begins again whenever a refill advances.
@@ -189,23 +181,26 @@ class NodeProcess:
         Raises:
             KitError: The node has died, or the timeout passed.
         """
-
-        def has_advanced(since: int) -> bool:
-            return self.is_ready() or self._progress > since
-
-        while not self.is_ready():
-            until(partial(has_advanced, self._progress), timeout_s, f"{self.files.id} is not ready")
+        for responses in poll_starting([self], NodeProcess._probe, timeout_s):
+            if self._is_ready_given(responses[self]):
+                return
+        raise KitError(f"{self.files.id} is not ready after {timeout_s:.0f} s")
 
     def wait_caught_up(self, deadline: float) -> None:
-        """Wait until the next node may be stopped, but not past a monotonic time."""
-        while self.standing == "inside" and self.pid and time.monotonic() < deadline:
+        """Wait until the node is ready, but not past a monotonic time."""
+        while self.standing == "inside" and self.pid and monotonic() < deadline:
             if (response := self._probe()) is not None and not response.why_not_ready:
                 return
             time.sleep(_CATCH_UP_POLL_S)
 
     def _probe(self) -> ReadyResponse | None:
-        port = self.files.port + HTTP_PORT_OFFSET
-        return probe_ready(self._connection("127.0.0.1", port, _READY_ANSWER_S))
+        if self.pid is None:
+            return None
+        return probe_ready(http_connection(_HOST, self._http_port, self.tls))
+
+    @property
+    def _http_port(self) -> int:
+        return self.files.port + HTTP_PORT_OFFSET
 
     def refuse_crash(self) -> None:
         """Raise KitError, with the end of the node's log, if the node has exited unexpectedly."""
@@ -262,9 +257,9 @@ class NodeProcess:
         self.signal(SIGSTOP)
         if self.is_paused:
             return  # waitpid reports each stop only once
-        deadline = time.monotonic() + _PAUSE_S
+        deadline = monotonic() + _PAUSE_S
         while not (self._has_left or self._has_stopped()):
-            if time.monotonic() > deadline:
+            if monotonic() > deadline:
                 raise KitError(f"{self.files.id} did not stop after SIGSTOP")
             time.sleep(_POLL_S)
         self.is_paused = True
@@ -279,11 +274,7 @@ class NodeProcess:
 
     def wait(self, timeout_s: float = END_S) -> bool:
         """Wait up to `timeout_s` for the process to exit, and return whether it did."""
-        if self._child is None:
-            return True
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            self._child.wait(timeout_s)
-        return self._child.poll() is not None
+        return self._child is None or wait_for_exit(self._child, timeout_s)
 
     def strike(self) -> None:
         """Send SIGKILL if the node is running, without waiting for it to exit."""
@@ -323,19 +314,13 @@ class NodeProcess:
         return f"{self.files.id} died ({self.exit_status}): {self.files.log_text()[-_LOG_TAIL:]}"
 
     def _http_get(self, path: str, timeout_s: float) -> tuple[int, str]:
-        connection = self._connection("127.0.0.1", self.files.port + HTTP_PORT_OFFSET, timeout_s)
+        connection = http_connection(_HOST, self._http_port, self.tls, timeout_s)
         try:
             connection.request("GET", path)
             answer = connection.getresponse()
             return answer.status, answer.read().decode()
         finally:
             connection.close()
-
-    def _connection(self, host: str, port: int, timeout_s: float) -> http.client.HTTPConnection:
-        if self.tls is None:
-            return http.client.HTTPConnection(host, port, timeout=timeout_s)
-        context = self.tls.context()
-        return http.client.HTTPSConnection(host, port, timeout=timeout_s, context=context)
 
     def _has_stopped(self) -> bool:
         assert self._child is not None
@@ -386,9 +371,9 @@ def until(is_so: Callable[[], bool], timeout_s: float, otherwise: str) -> None:
     Raises:
         KitError: The timeout passed.
     """
-    began = time.monotonic()
+    began = monotonic()
     while not is_so():
-        waited_s = time.monotonic() - began
+        waited_s = monotonic() - began
         if waited_s > timeout_s:
             raise KitError(f"{otherwise} after {timeout_s:.0f} s")
         time.sleep(min(max(_POLL_S, waited_s / 10), _LONGEST_POLL_S))

@@ -109,7 +109,7 @@ class Link:
 
     __slots__ = ("connections", "limit", "listener", "name", "target")
 
-    def __init__(self, name: FlowName, target: tuple[str, int], limit: int) -> None:
+    def __init__(self, name: FlowName, target: tuple[str, int], limit: int = CONNECTIONS) -> None:
         self.limit = limit
         self.name = name
         self.target = target

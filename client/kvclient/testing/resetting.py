@@ -16,6 +16,7 @@ from kvclient.testing import node_calls, open_clients
 from kvclient.testing.files import KitError
 from kvclient.testing.process import NodeProcess
 from kvproto import kv_pb2 as pb
+from kvproto.process.real_time import monotonic
 
 _POLL_S = 0.02
 _DATABASES = {"default", *(f"db{number}" for number in range(1, 16))}
@@ -62,14 +63,14 @@ def empty_when_healthy(
 
     `command` is the command line that runs kvnode.
     """
-    deadline = time.monotonic() + timeout_s
+    deadline = monotonic() + timeout_s
 
     def retry(step: Callable[[Sequence[NodeProcess]], None]) -> None:
         while True:
             try:
                 return step(nodes)
             except KitError as error:
-                if time.monotonic() > deadline:
+                if monotonic() > deadline:
                     raise KitError(f"the reset failed after {timeout_s:g} s: {error}") from error
             for node in nodes:
                 node.refuse_crash()

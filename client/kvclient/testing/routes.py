@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from urllib.parse import urlencode
 
+from kvclient.testing.environment import add_test_addresses
 from kvclient.testing.files import KitError, NodeFiles
 from kvclient.testing.links import Links
 from kvclient.testing.shapes import Flow
@@ -42,6 +43,7 @@ class Routes:
                 node.id: links.open((name, node.id), node.port, connections=_CONNECTIONS)
                 for node in self.nodes.values()
             }
+            add_test_addresses(addresses.values())
             self._routes[name] = Route(self, name, addresses, region)
         return self._routes[name]
 
@@ -142,18 +144,24 @@ class Route:
         """Undo `reach`, `cut` and `drop_replies`."""
         self._routes.cut(self._name, [])
 
-    def slow(self, delay_ms: float) -> None:
-        """Add latency between the clients and all nodes.
+    def slow(self, delay_ms: float, *names: str) -> None:
+        """Add latency between the clients and some or all nodes.
 
         Args:
             delay_ms: The delay each way. 0 removes it.
+            *names: The nodes whose delay is set. The default is all nodes.
 
         Raises:
+            TypeError: The first argument is not a number.
             ValueError: The delay is negative or not finite.
+            KitError: A node is unknown.
         """
+        if not isinstance(delay_ms, int | float):
+            raise TypeError(f'the delay comes first, as in slow(200, "n2"), got {delay_ms!r}')
         if not 0 <= delay_ms < math.inf:
             raise ValueError(f"delay_ms must be finite and at least 0, got {delay_ms}")
-        self._routes.slow(self._flows(self._addresses), delay_ms)
+        self._require_nodes(names)
+        self._routes.slow(self._flows(names or self._addresses), delay_ms)
 
     def _flows(self, nodes: Iterable[str]) -> list[Flow]:
         return [flow for node in nodes for flow in ((self._name, node), (node, self._name))]

@@ -7,7 +7,7 @@
     mixed      reads, puts and deletes shared and own keys  resembles an application
     cas        calls conditional operations on hot keys     reveals non-linearizable results
     cart       adds items to shared carts, and removes them reveals lost changes of `update`
-    hash-cart  does the same with carts that are hashes     reveals lost and resurrected fields
+    hash-cart  does the same with hashes, and clears them   reveals lost and resurrected fields
 
 Invariants:
 - Every value is a token that no other write has.
@@ -257,11 +257,12 @@ class Worker:
         op = await self._begun("remove_item", key, value=item)
         return await self._updated(op, remove_members(item))
 
-    async def add_field(self, key: str) -> None:
-        """Add a new unique item to the hash `key`."""
+    async def add_field(self, key: str) -> Op:
+        """Add a new unique item to the hash `key`, and return the recorded operation."""
         item = self._new_token()
         op = await self._begun("add_item", key, value=item)
         await self._changed_cart(op, self._space.as_json().hash(self._prefix + key).put(item, 1))
+        return op
 
     def recently_added(self, key: str) -> list[str]:
         """Return the items of all workers' latest acknowledged additions to the cart `key`."""
@@ -272,6 +273,14 @@ class Worker:
         """Remove `item` from the hash `key`."""
         op = await self._begun("remove_item", key, value=item)
         await self._changed_cart(op, self._space.as_json().hash(self._prefix + key).discard(item))
+
+    async def clear_hash(self, key: str, item: str) -> Op:
+        """Clear the hash `key`, and return the operation that records the removal of `item`, which
+        must be its only item.
+        """
+        op = await self._begun("remove_item", key, value=item)
+        await self._changed_cart(op, self._space.as_json().hash(self._prefix + key).delete())
+        return op
 
     async def _updated(self, op: Op, change: Callable[[Any], Any]) -> set[str]:
         call = self._space.as_json().update(self._prefix + op.key, change, merge=merge_sets, r=0)
@@ -475,8 +484,8 @@ async def _step_cart(worker: Worker) -> None:
 async def _step_hash_cart(worker: Worker) -> None:
     """Add an item to a shared hash, and sometimes remove any worker's item or read the hash.
 
-    Only acknowledged items are removed. Until then the client may repeat the addition, which counts
-    as a later write.
+    Only acknowledged items are removed. During a network partition, the retry of an addition can
+    miss the removal, and then counts as a later write.
     """
     key = _HASH_CART + _any_cart(worker)
     await worker.add_field(key)
@@ -485,6 +494,16 @@ async def _step_hash_cart(worker: Worker) -> None:
         await worker.remove_field(key, worker.chance.choice(items))
     elif what > 0.8:
         await worker.get_cart(key)
+    elif what > 0.6:
+        await _check_out(worker)
+
+
+async def _check_out(worker: Worker) -> None:
+    """Fill a new hash, clear it, and add another item, which a late `clear` would remove."""
+    key = f"{_HASH_CART}own{worker.number}.{worker.count}"
+    first = await worker.add_field(key)
+    if first.end == "ok" and (await worker.clear_hash(key, str(first.value))).end == "ok":
+        await worker.add_field(key)
 
 
 @dataclass(frozen=True, slots=True)

@@ -55,7 +55,7 @@ def warn_if_incomplete(snapshot: Snapshot) -> None:
     if snapshot.may_lack_writes:
         why = (
             "because it was taken before the replicas had caught up, during a flush, "
-            "or while a typed key was being replaced"
+            "after disk damage, or while a typed key was being replaced"
         )
         print(f"kvnode: warning: {snapshot.name} may lack writes, {why}", file=sys.stderr)
 

@@ -31,6 +31,7 @@ from kvnode.cli.backup.segments import SEGMENT_LEAST, Segment, Segmenter, is_key
 from kvnode.cli.cluster import target
 from kvnode.cli.errors import FAILED, CommandError, UsageError, describe_error
 from kvnode.cli.progress import Progress, progress
+from kvnode.cli.repair.losses import warn_of_losses
 from kvnode.cli.repair.missed_writes import wait_for_replicas
 from kvnode.core.versions.saved import is_saved_typed
 
@@ -140,6 +141,7 @@ async def _read_cluster(
                     f"keyspace {name!r} was dropped during the backup, and is left out",
                     file=sys.stderr,
                 )
+        may_lack_writes |= await asyncio.to_thread(warn_of_losses, topology, names)
         lost = await _settled_conflicts(client, spaces)
         snapshot = Snapshot(
             name=folder.new_name(began),

@@ -15,7 +15,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Iterable
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import kvclient
 from kvclient._calls.lock_state import is_lock_value
@@ -26,11 +26,13 @@ from kvnode.cli.backup import settings
 from kvnode.cli.backup.batches import requests_of, send_all, within_limit
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot
 from kvnode.cli.backup.large_values import manifest_of
+from kvnode.cli.backup.losses import end_losses
 from kvnode.cli.backup.segments import is_key, is_member, keys_of
 from kvnode.cli.cluster import config_file, target
 from kvnode.cli.cluster.generations import GenerationGuard
-from kvnode.cli.errors import CommandError, describe_error
+from kvnode.cli.errors import FAILED, CommandError, describe_error
 from kvnode.cli.progress import Lines, Progress, progress
+from kvnode.cli.repair.losses import losses_of, statuses_of
 from kvnode.cli.repair.missed_writes import wait_for_replicas
 from kvnode.core.typed_keys import MEMBER_MARK, SCORE_BOUNDS
 from kvnode.core.versions.saved import is_saved_header, packed, saved_contents
@@ -49,6 +51,8 @@ class MissingCounts:
     locks: int = 0
     incomplete: int = 0
     """The large values that were not restored, because the backup lacks some of their parts."""
+    has_loss: bool = False
+    """Whether the cluster still reports a loss, which this backup cannot end."""
     has_begun: bool = False
     """Whether the cluster may have been changed."""
 
@@ -89,7 +93,7 @@ def restore_missing(
     if counts.incomplete:
         values = terminal.count(counts.incomplete, "large value")
         raise CommandError(f"the backup lacks chunks of {values}: try an earlier --snapshot")
-    return 0
+    return FAILED if counts.has_loss else 0
 
 
 async def _restore_keyspaces(
@@ -113,6 +117,7 @@ async def _restore_keyspaces(
         ):
             raise CommandError("the replicas have not caught up, so existing keys may seem missing")
         counts.has_begun = not arguments.dry_run
+        statuses = await asyncio.to_thread(statuses_of, db.topology)
         total = sum(each.keys for each, _ in spaces)
         with (
             nullcontext(Lines("checked", total, noun="keys"))  # A bar would capture the list.
@@ -127,6 +132,11 @@ async def _restore_keyspaces(
                 store = db.keyspace(name).stored() if name in db.topology.keyspaces else None
                 restorer = _KeyspaceRestorer(folder, space, name, store, options, counts)
                 await restorer.run(arguments.prefix or b"", shown)
+                if losses_of(statuses, [name]):
+                    await restorer.restore_lost_members()
+        if not (arguments.dry_run or arguments.prefix or counts.incomplete):
+            names = [name for _, name in spaces]
+            counts.has_loss = not await end_losses(db.topology, statuses, names, snapshot)
 
 
 @dataclass
@@ -140,6 +150,8 @@ class _KeyspaceRestorer:
     """None in a dry run for a keyspace that does not exist."""
     options: kv_pb2.MissingKeys
     counts: MissingCounts
+    _kept_typed: set[bytes] = field(default_factory=set)
+    """The typed keys that were not restored whole, because they have members."""
 
     async def run(self, prefix: bytes, shown: Progress) -> None:
         """Restore the keys and collections whose names have a prefix."""
@@ -158,6 +170,7 @@ class _KeyspaceRestorer:
             ]
             missing = await self._send(headers)
             self.counts.kept += len(headers) - len(missing)
+            self._kept_typed.update(each.key for each in {*headers}.difference(missing))
             if self.options.dry_run:
                 self._count(missing, missing)
             else:
@@ -169,6 +182,18 @@ class _KeyspaceRestorer:
             shown.file_done(sum(map(is_key, records)))
         await self._complete([*opened.values()])
         await self._restore_large([*large.values()])
+
+    async def restore_lost_members(self) -> None:
+        """After `run`, offer the members of the typed keys that it has left alone."""
+        repaired: set[bytes] = set()
+        async for records in self._segments():
+            members = (x for x in records if x.collection in self._kept_typed and is_member(x))
+            repaired.update(each.collection for each in await self._send(members))
+        self.counts.kept -= len(repaired)
+        self.counts.restored += len(repaired)
+        if self.options.dry_run:
+            for key in sorted(repaired):
+                print(self.name, terminal.printable(key), sep="\t")
 
     async def _segments(self) -> AsyncIterator[list[SavedRecord]]:
         for segment in self.space.segments:

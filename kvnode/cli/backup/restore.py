@@ -30,6 +30,7 @@ from kvnode.cli.backup import catalog, settings, users
 from kvnode.cli.backup.batches import BATCH_BYTES, requests_of, send_all, within_limit
 from kvnode.cli.backup.conflict_log import decode_conflict
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot
+from kvnode.cli.backup.losses import end_losses
 from kvnode.cli.backup.missing import restore_missing
 from kvnode.cli.backup.resume import ForeignData, ResumePoint, find_resume_point, rounds_of
 from kvnode.cli.backup.segments import count_keys, keys_of
@@ -38,6 +39,7 @@ from kvnode.cli.cluster import config_file, target
 from kvnode.cli.cluster.generations import GenerationGuard
 from kvnode.cli.errors import CommandError, UsageError, describe_error
 from kvnode.cli.progress import Progress, progress
+from kvnode.cli.repair.losses import statuses_of
 from kvnode.core.versions.saved import (
     is_saved_header,
     is_saved_typed,
@@ -135,6 +137,7 @@ async def _restore_snapshot(
         done = [await _resume_point(client, folder, space, name) for space, name in spaces]
         restorer.was_complete = all(point.has_all_values for point in done)
         restorer.has_begun = True
+        statuses = await asyncio.to_thread(statuses_of, client.topology)
         names = {space.name: name for space, name in spaces}
         try:
             for (space, name), point in zip(spaces, done, strict=True):
@@ -157,6 +160,7 @@ async def _restore_snapshot(
                 check_value_limit, addresses, folder, snapshot, names, sent_bytes=restorer.largest
             )
             raise
+        await end_losses(client.topology, statuses, [*names.values()], snapshot)
         if wants_users:
             # When restoring into the original cluster, do not recreate missing users by default:
             # they were removed on purpose.

@@ -301,12 +301,13 @@ COMMANDS = {
         "Show, pause, resume or cancel rebalancing.", "changes.transfers:transfers", _transfers
     ),
     "recover": Command(
-        "Recover after losing most nodes or their disks.",
+        "Recover after losing most nodes, or accept a data loss.",
         "changes.members:recover",
         _change(
             "[--lost ID,ID,…]",
             "Every node not listed in --lost must be reachable.\nData that only the lost "
-            "nodes had is permanently lost.",
+            "nodes had is permanently lost.\nKeys that disk damage has destroyed on all "
+            "replicas read as absent afterwards.",
         ),
     ),
     "region add": Command("Add a region with its nodes.", "changes.regions:add", _add_region),

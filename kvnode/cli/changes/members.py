@@ -23,6 +23,8 @@ from kvnode.cli.changes import confirmation, transfers
 from kvnode.cli.changes.new_nodes import NewNodes
 from kvnode.cli.cluster import config_file, target
 from kvnode.cli.errors import CommandError, UsageError
+from kvnode.cli.repair.losses import accept_losses, statuses_of
+from kvnode.reports import ailments
 from kvproto import kv_pb2
 from kvproto.text.change_syntax import AND, parted, read_changes
 
@@ -65,8 +67,21 @@ def regroup(arguments: Arguments) -> int:
 
 
 def recover(arguments: Arguments) -> int:
-    """Form a new quorum from the remaining nodes after most nodes were lost."""
-    return _change("recover", arguments)
+    """Form a new quorum after most nodes were lost, and accept the loss of damaged data."""
+    with target.client(arguments) as client:
+        statuses = statuses_of(client.topology)
+        if losses := ailments.losses_in(statuses):
+            print(
+                f"This gives up the {ailments.lost_keys(losses)}. They will read as absent, and "
+                "the nodes delete their damaged files. A backup can still be restored.",
+                flush=True,
+            )
+        if not losses or arguments.changes or ailments.nodes_with(ailments.LOST_VOTE, statuses):
+            carry_out(parted(["recover", *arguments.changes]), client, arguments)
+        elif not arguments.yes:
+            confirmation.require(client.topology.name)
+        accept_losses(client.topology, statuses, losses)
+    return 0
 
 
 def _change(verb: str, arguments: Arguments) -> int:

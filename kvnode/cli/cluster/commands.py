@@ -107,7 +107,7 @@ def _status(parser: Parser) -> None:
     )  # fmt: skip
     parser.add_argument(
         "--check", action="store_true",
-        help="exit with status 1 unless every partition has its quorums",
+        help="exit with status 1 unless every partition has its quorums and no data is lost",
     )  # fmt: skip
     parser.add_argument(
         "--can-stop", nargs="+", action="extend", metavar="NODE",

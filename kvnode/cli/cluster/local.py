@@ -21,7 +21,6 @@ hide a running process.
 from __future__ import annotations
 
 import fcntl
-import math
 import os
 import signal
 import subprocess
@@ -54,6 +53,8 @@ from kvnode.lifecycle import routes
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import ClusterConfig
 from kvnode.storage.durable import make_folder, write_file
+from kvproto.process.spawn import spawn_node
+from kvproto.transport.ready_probe import READY_TIMEOUT_S, poll_starting
 from kvproto.transport.tls import AUTHORITY, TLS
 
 if TYPE_CHECKING:
@@ -63,10 +64,6 @@ CONFIG_FILE = "cluster.toml"
 # Without -P, a file such as queue.py in the current directory would replace the standard module.
 SERVE = (sys.executable, "-P", "-m", "kvnode.cli.main", "serve")
 
-READY_TIMEOUT_S = 60.0
-"""Seconds to wait for a node to become ready. Replaying a large write-ahead log or catching up with
-peers takes time.
-"""
 _START_S = 3.0
 """Seconds to wait for each of many nodes that start together."""
 STOP_MARGIN_S = 10.0
@@ -85,9 +82,7 @@ requests until they have reached their peers, which takes longer when many share
 """
 _DELAY_S = 5.0
 """Seconds to wait for a node before reporting why it is not ready yet."""
-_READY_POLL_S = 0.02
-_POLLED_AT_ONCE = 3.0
-"""How many starting nodes are asked whether they are ready in each `_READY_POLL_S`."""
+_LOCK_POLL_S = 0.02
 
 
 _CHILDREN: dict[int, subprocess.Popen[bytes]] = {}
@@ -318,26 +313,21 @@ class LocalCluster:
         if timeout_s is None:
             timeout_s = max(READY_TIMEOUT_S, _START_S * len(waiting))
         failed: dict[str, str] = {}
-        deadline = time.monotonic() + timeout_s
         check_s = max(_REFUSES_S, _REFUSES_PER_NODE_S * len(waiting))
         next_poll, refused = time.monotonic() + check_s, False
         report_at = time.monotonic() + _DELAY_S
-        report_once, refills = cache(on_delay), {node.id: 0 for node in waiting}
-        while waiting and time.monotonic() < deadline:
+        report_once = cache(on_delay)
+        for responses in poll_starting(waiting, LocalNode.probe, timeout_s):
             if is_report_due := time.monotonic() >= report_at:
                 report_at = time.monotonic() + _DELAY_S
-            for node in tuple(waiting):
-                is_serving, why, refilled = node.probe() or (False, "", 0)
-                if refilled > refills[node.id]:
-                    refills[node.id], deadline = refilled, time.monotonic() + timeout_s
+            for node, response in responses.items():
+                is_serving, why, _ = response or (False, "", 0)
                 if why and is_report_due and not is_serving:
                     report_once(node.id, why)
                 if is_serving or self._has_exited(node, failed):
                     waiting.remove(node)
                     if node.id not in failed:
                         on_ready(node.id)
-            # Many nodes on one machine need the CPU time that these requests would take.
-            time.sleep(_READY_POLL_S * math.ceil(len(waiting) / _POLLED_AT_ONCE))
             if waiting and time.monotonic() >= next_poll:
                 reasons = self._refusals(waiting)
                 if refused and len(reasons) == len(waiting):
@@ -439,15 +429,8 @@ class LocalCluster:
         arguments = ["--node", node.id, "--config", str(configuration), "--data", str(node.folder)]
         with suppress(FileNotFoundError):
             node.stderr_file.replace(f"{node.stderr_file}.1")
-        with node.stderr_file.open("wb") as stderr:
-            child = subprocess.Popen(
-                [*self._program, *arguments],
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,  # The node also writes its log to node.log.
-                stderr=stderr,
-                start_new_session=True,
-                env=_environment() | {routes.VARIABLE: str(node.routes.path)},
-            )
+        environment = _environment() | {routes.VARIABLE: str(node.routes.path)}
+        child = spawn_node([*self._program, *arguments], environment, node.stderr_file)
         _CHILDREN[child.pid] = child
         return child
 
@@ -478,7 +461,7 @@ def _locked(descriptor: int, directory: Path, timeout_s: float) -> None:
                     f"nodes in {directory}"
                 )
                 raise ClusterError(text) from None
-            time.sleep(_READY_POLL_S)
+            time.sleep(_LOCK_POLL_S)
         else:
             return
 

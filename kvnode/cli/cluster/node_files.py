@@ -7,7 +7,6 @@ which a dead node exited. kvnode.cli.cluster.local starts and stops nodes.
 from __future__ import annotations
 
 import errno
-import http.client
 import time
 from contextlib import suppress
 from dataclasses import dataclass
@@ -19,14 +18,13 @@ from kvnode.lifecycle.routes import RouteFile
 from kvnode.runtime.settings.config import ClusterConfig, NodeConfig
 from kvnode.runtime.settings.toml import HTTP_PORT_OFFSET, http_address
 from kvnode.runtime.sockets import listen
-from kvproto.transport.ready_probe import ReadyResponse, probe_ready
+from kvproto.transport.ready_probe import ReadyResponse, http_connection, probe_ready
 from kvproto.transport.tls import TLS
 
 JOINING_SUFFIX = ".waits"
 """The suffix of a marker file for a local node that has been created but has not joined yet."""
 LINKS_FILE = "links.json"
 """The file of a cluster that has links through a relay."""
-_READY_ANSWER_S = 0.5
 _TAIL_BYTES = 8192
 _LEAVING_S = 2.0
 _POLL_S = 0.05
@@ -103,14 +101,7 @@ class LocalNode:
 
     def probe(self) -> ReadyResponse | None:
         """Return the node's response to `/ready`, or None if it is unreachable."""
-        return probe_ready(self._connection())
-
-    def _connection(self) -> http.client.HTTPConnection:
-        place = self.host, self.http_port
-        if self.tls is None:
-            return http.client.HTTPConnection(*place, timeout=_READY_ANSWER_S)
-        context = self.tls.context()
-        return http.client.HTTPSConnection(*place, timeout=_READY_ANSWER_S, context=context)
+        return probe_ready(http_connection(self.host, self.http_port, self.tls))
 
 
 def local_node(directory: Path, node: NodeConfig, tls: TLS | None = None) -> LocalNode:

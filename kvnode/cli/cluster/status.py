@@ -33,7 +33,7 @@ from kvnode.core.ring.types import DEFAULT_REGION
 from kvnode.reports import ailments, reachability, region_links
 from kvnode.runtime.topology_codec import decode_topology
 from kvproto import kv_pb2
-from kvproto.text.formatting import abridged, listed
+from kvproto.text.formatting import abridged, elapsed, listed
 
 STARTING_S = 10.0
 """A node that does not respond is shown as "starting" until its process is this many seconds old,
@@ -58,6 +58,7 @@ _REPORTED_STATES = {"up", "starting", "refusing", "unproven"}
 """The self-reported node states that are displayed unchanged. Any other state is shown as
 "suspect".
 """
+_RECLAIMABLE_LEAST = 1_000_000
 _RIGHT = "pid,epoch,records,disk,conflicts,hints,unproven"
 
 
@@ -90,6 +91,7 @@ class Node:
             "epoch": None if response is None else response.epoch,
             "records": None if response is None else response.records,
             "bytes": None if response is None else response.bytes,
+            "reclaimable_bytes": None if response is None else response.reclaimable_bytes,
             "open_conflicts": None if response is None else response.open_conflicts,
             "pending_hints": None if response is None else response.pending_hints,
             "unproven_partitions": None if response is None else response.unproven_partitions,
@@ -100,6 +102,7 @@ class Node:
             else {peer.node: peer.state for peer in response.peers},
             "ailments": None if response is None else [*map(_ailment_as_json, response.ailments)],
             "failed_jobs": None if response is None else [*map(_job_as_json, response.failed_jobs)],
+            "scrub": _scrub_as_json(response),
         } | (_region_as_json(response) if response and response.region else {})
 
     def as_row(self) -> list[str]:
@@ -119,6 +122,16 @@ def _region_as_json(response: kv_pb2.Status) -> dict[str, object]:
         "region": response.region,
         "blocked_tombstones": response.blocked_tombstones,
         "disk_days_left": response.disk_days_left if response.HasField("disk_days_left") else None,
+    }
+
+
+def _scrub_as_json(response: kv_pb2.Status | None) -> dict[str, object] | None:
+    if response is None or not response.HasField("scrub"):
+        return None
+    scrub = response.scrub
+    return {
+        "progress": scrub.progress if scrub.running else None,
+        "last_pass_ms": scrub.last_pass_ms or None,
     }
 
 
@@ -156,6 +169,8 @@ def status(arguments: Arguments) -> int:
         if known is None:
             raise CommandError("no quorum: no node of the cluster is serving requests")
         stopping = [*dict.fromkeys(arguments.can_stop or ())]
+        if arguments.check and (losses := ailments.losses_in(statuses)):
+            raise CommandError(f"the cluster may lack {ailments.lost_keys(losses)}")
         print(require_quorums(decode_topology(known), statuses, stopping), file=sys.stderr)
     return 0
 
@@ -208,12 +223,18 @@ def _show(
             print(note)
         for note in placement_notes(known, nodes):
             print(note)
+        for note in _reclaimable(statuses):
+            print(note)
         if moving and not moving.is_over:
             print(f"rebalancing: {moving}")
+        if scrub := scrub_note(statuses):
+            print(scrub)
     else:  # A program reads the table, but the reasons must not be lost.
         for note in _refusals([node for node in nodes if node.state == "refusing"]):
             print(note, file=sys.stderr)
         for note in (*_problems(statuses), *placement_notes(known, nodes)):
+            print(note, file=sys.stderr)
+        for note in _reclaimable(statuses):
             print(note, file=sys.stderr)
     JobWarnings().show(statuses)
 
@@ -245,6 +266,22 @@ def notes(nodes: Sequence[Node]) -> list[str]:
             f"hints: {what} stored for nodes that were unreachable; `kvnode hints` shows details"
         )
     return lines
+
+
+def scrub_note(statuses: Sequence[kv_pb2.Status]) -> str:
+    """Return a line with the scrub's progress and its oldest full pass, or "" if it has neither."""
+    running = [f"{x.node} at {int(100 * x.scrub.progress)}%" for x in statuses if x.scrub.running]
+    parts = [abridged(running)] if running else []
+    if passed := [each for each in statuses if each.scrub.last_pass_ms]:
+        ages_s = {x.node: max(0, x.wall_ms - x.scrub.last_pass_ms) / 1_000 for x in passed}
+        oldest = max(ages_s, key=ages_s.__getitem__)
+        parts.append(f"last full pass {elapsed(ages_s[oldest])} ago on {oldest}")
+        if len(passed) > 1:
+            parts[-1] += f", and since then on {terminal.count(len(passed) - 1, 'other node')}"
+    never = [x.node for x in statuses if x.HasField("scrub") and not x.scrub.last_pass_ms]
+    if parts and never:
+        parts.append(f"no full pass yet on {abridged(never)}")
+    return f"scrub: {'; '.join(parts)}" if parts else ""
 
 
 def placement_notes(known: kv_pb2.Topology | None, nodes: Sequence[Node]) -> list[str]:
@@ -292,6 +329,14 @@ def _problems(statuses: Sequence[kv_pb2.Status]) -> list[str]:
         ),
         *(".\n".join(found) + f". {todo}" for todo, found in by_advice.items()),
     ]
+
+
+def _reclaimable(statuses: Sequence[kv_pb2.Status]) -> list[str]:
+    """Return a line about the space that a compaction would free, unless there is hardly any."""
+    found = [each for each in statuses if each.reclaimable_bytes >= _RECLAIMABLE_LEAST]
+    found.sort(key=lambda each: -each.reclaimable_bytes)
+    sizes = [f"{terminal.size(each.reclaimable_bytes)} on {each.node}" for each in found]
+    return [f"reclaimable: {abridged(sizes)}; `kvnode compact` frees it now"] if found else []
 
 
 def _refusals(nodes: Sequence[Node]) -> list[str]:

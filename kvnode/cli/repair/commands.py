@@ -1,4 +1,4 @@
-"""The options of the commands for hints, repair and tombstones."""
+"""The options of the commands for hints, repair, tombstones and compaction."""
 
 from __future__ import annotations
 
@@ -33,6 +33,11 @@ def _repair(parser: Parser) -> None:
     either.add_argument("--cancel", action="store_true", help="cancel the running repair")
 
 
+def _compact(parser: Parser) -> None:
+    flags.cluster(parser)
+    parser.add_argument("nodes", nargs="*", metavar="ID", help="the nodes (default: all)")
+
+
 def _why_not_reaped(parser: Parser) -> None:
     flags.cluster(parser)
     flags.keyspace(parser)
@@ -48,6 +53,9 @@ COMMANDS = {
     ),
     "repair": Command(
         "Compare all replicas and repair the differences.", "repair.repair:repair", _repair
+    ),
+    "compact": Command(
+        "Reclaim the disk space of deleted data now.", "repair.compact:compact", _compact
     ),
     "why-not-reaped": Command(
         "Explain why a deleted key's tombstone is still stored.",

@@ -111,7 +111,7 @@ def wait(arguments: Arguments) -> int:
         client.wait_converged(arguments.timeout, watch=show_progress)
         took_s, topology = time.monotonic() - began, client.topology
     print(f"converged in {terminal.seconds(took_s)}")
-    for warning in (*_short_keyspaces(topology), *_lost_votes(topology)):
+    for warning in (*_short_keyspaces(topology), *_lasting_losses(topology)):
         print(f"kvnode: warning: {warning}", file=sys.stderr)
     return 0
 
@@ -128,11 +128,11 @@ def _short_keyspaces(topology: kvclient.Topology) -> Iterator[str]:
             )
 
 
-def _lost_votes(topology: kvclient.Topology) -> Iterator[str]:
-    """Describe the members that have their data back, but need a recovery to vote again."""
+def _lasting_losses(topology: kvclient.Topology) -> Iterator[str]:
+    """Describe the lost votes and the lost data, which only an operator can bring back."""
     answers = admin_rpc.statuses(member.address for member in topology.members).values()
     for each in ailments.describe([x for x in answers if isinstance(x, kv_pb2.Status)]):
-        if each.kind == ailments.LOST_VOTE:
+        if each.kind in (ailments.LOST_VOTE, ailments.LOST_DATA):
             yield f"{each.what}. {each.todo}"
 
 

@@ -70,18 +70,23 @@ class WriteBatch:
     order.
     """
 
-    __slots__ = ("changes", "ranges")
+    __slots__ = ("changes", "freed", "ranges")
 
     def __init__(self) -> None:
         self.changes: list[Change] = []
         self.ranges: list[Range] = []
+        self.freed = 0
+        """The bytes of the values that `changes` delete or overwrite. The store decides from this
+        when to reclaim space. Small values may be left out.
+        """
 
     def put(self, family: Family, key: bytes, value: bytes) -> None:
         """Set `key` to `value`."""
         self.changes.append((family, key, value))
 
-    def delete(self, family: Family, key: bytes) -> None:
-        """Delete `key`. Deleting an absent key is not an error."""
+    def delete(self, family: Family, key: bytes, size: int = 0) -> None:
+        """Delete `key`, whose value has `size` bytes. Deleting an absent key is not an error."""
+        self.freed += size
         self.changes.append((family, key, None))
 
     def delete_range(self, family: Family, start: bytes, end: bytes | None) -> None:

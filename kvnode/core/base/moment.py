@@ -12,6 +12,8 @@ class Moment(NamedTuple):
     """The time by which its requests judge whether a key has expired. 0 stands for the present."""
     is_admitted: bool = False
     """Whether its writes proceed although the space has run out (kvnode.core.replica.space)."""
+    accepts_loss: bool = False
+    """Whether it only writes, and so takes a key that may have been lost for absent."""
 
 
 PRESENT = Moment()

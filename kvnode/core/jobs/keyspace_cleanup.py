@@ -198,4 +198,4 @@ class KeyspaceCleanup(Service):
         elif family is Family.CONFLICT_LOG:
             replica.conflicts.remove(replica.batch, name, data)
         else:
-            replica.batch.delete(family, name)
+            replica.batch.delete(family, name, len(data))

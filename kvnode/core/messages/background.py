@@ -74,6 +74,8 @@ class RootResult(NamedTuple):
     """The responder's encoded PaxosReport, if conditional writes are enabled."""
     has_traces: bool = False
     """Whether the responder has traces of purged records that the requester may need to copy."""
+    lost: bytes = b""
+    """The ranges that the responder cannot vouch for (kvnode.core.replica.lost_ranges)."""
 
 
 class RootsResponse(NamedTuple):
@@ -321,10 +323,12 @@ class SpaceReport(NamedTuple):
 
 
 class KeysUsed(NamedTuple):
-    """Notifies a replica that clients have just read some of its keys."""
+    """Notifies a replica that clients have read some of its keys."""
 
     hashes: tuple[int, ...]
-    """The CRC-32 of each storage key."""
+    """The CRC-32 of each storage key, or its slot in the table of read times."""
+    ages_ms: tuple[int, ...] = ()
+    """How long ago each key was read. It is empty if they have all just been read."""
 
     @property
     def id(self) -> int:

@@ -129,6 +129,8 @@ class ReplicaReadReply(NamedTuple):
     """In a reply to PREPARE, the partition's acceptor state (kvnode.core.replica.paxos_marks)."""
     is_behind: bool = False
     """Whether another node may hold hints for the replica, so that its reply counts last."""
+    is_lost: bool = False
+    """Whether the replica lacks the key, in a range that no replica can vouch for."""
 
 
 class ClientGet(NamedTuple):
@@ -158,6 +160,10 @@ class ClientGet(NamedTuple):
     """As in `Moment`."""
     is_use: bool = True
     """Whether the read counts for the order of eviction."""
+    with_versions: bool = False
+    """Whether the result gets `Detail.versions`."""
+    accepts_loss: bool = False
+    """Whether a key that may have been lost counts as absent (kvnode.core.replica.lost_ranges)."""
 
 
 class ClientDigest(NamedTuple):

@@ -37,6 +37,8 @@ class ChangesRequest(NamedTuple):
     """How long the call may wait for a change if there is none."""
     region: str = ""
     """The consumer's region, unless the cursor has one."""
+    is_region_named: bool = False
+    """Whether the consumer has named its region. A cursor of another region has then expired."""
     reports_expiries: bool = False
     """Whether the page is to have `expiries`. The call then skips no entry that reports one."""
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from kvnode.core.base.codes import ErrorCode, Outcome
+from kvnode.core.versions.dvvset import Version
 from kvnode.core.versions.types.header import Header
 from kvproto.formats.reasons import Reason
 
@@ -85,6 +86,8 @@ class Detail(NamedTuple):
     """Whether the value includes increments. Only an explained read sets it."""
     is_conditional: bool = False
     """Whether a conditional call has stored the value. Only an explained read sets it."""
+    versions: tuple[Version, ...] = ()
+    """The versions as they are stored, if the read has asked for them. No client gets them."""
 
 
 class GetResult(NamedTuple):

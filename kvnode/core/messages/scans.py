@@ -132,6 +132,8 @@ class SliceResponse(NamedTuple):
     """Whether another node may hold hints for the replica, so that its response counts last."""
     changing: tuple[int, ...] = ()
     """The tokens that a command may be replacing (kvnode.core.requests.scan.changing_keys)."""
+    is_lost: bool = False
+    """Whether the response covers a range that no replica can vouch for."""
 
 
 def refuse_slice(request: SliceRequest | SliceResponse, status: Status) -> SliceResponse:
@@ -164,6 +166,8 @@ class ClientList(NamedTuple):
     """Whether the scan waits for the Redis commands that may be replacing a key."""
     held_latches: frozenset[int] = frozenset()
     """The latches of the command that scans, for which the scan must not wait."""
+    accepts_loss: bool = False
+    """Whether the scan passes over lost ranges (kvnode.core.replica.lost_ranges)."""
 
 
 class ListedKey(NamedTuple):

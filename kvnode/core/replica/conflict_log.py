@@ -221,7 +221,7 @@ class ConflictLog:
         """Delete one conflict log entry in the write batch, and subtract it from the size
         counters.
         """
-        batch.delete(Family.CONFLICT_LOG, name)
+        batch.delete(Family.CONFLICT_LOG, name, len(value))
         self.bytes -= self._share.cost(name, len(value))
         self.entries -= 1
         assert self.entries >= 0 and self.bytes >= 0

@@ -308,6 +308,7 @@ class Hints:
             raise HintsFull
         if old:
             self._strike(name, len(old), hint.created_ms)
+            self._batch.freed += len(old)
         self._enter(name, len(value), hint.created_ms)
         self._found[name] = value
         self._sent.pop(name, None)
@@ -360,7 +361,7 @@ class Hints:
         assert value is not None
         self._strike(name, len(value), decode_hint(value).created_ms)
         self._found[name] = None
-        self._batch.delete(Family.HINTS, name)
+        self._batch.delete(Family.HINTS, name, len(value))
         self._ledger(split_hint_key(name)[0]).damaged += 1
 
     def check(self) -> None:
@@ -399,7 +400,7 @@ class Hints:
         del self._sent[name]
         self._strike(name, sent.size, sent.created_ms)
         self._found[name] = None
-        self._batch.delete(Family.HINTS, name)
+        self._batch.delete(Family.HINTS, name, sent.size)
         return True
 
     def _ledger(self, owner: NodeNumber) -> HintLedger:

@@ -14,17 +14,19 @@ unproven. For each keyspace, the node must have completed a comparison with eith
 
 While a keyspace's n changes, the owners under both values of n take part. As with reads, a write
 with a smaller w than its keyspace's is not guaranteed to be found. Conditional writes need a
-stricter proof, which kvnode.core.replica.fences tracks.
+stricter proof, which kvnode.core.replica.fences tracks. A proof among damaged replicas can leave
+ranges that none of them has (kvnode.core.replica.lost_ranges).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 
 from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import Partition
 from kvnode.core.messages.events import NodeNumber
 from kvnode.core.replica.fences import Fences
+from kvnode.core.replica.lost_ranges import LostRanges, Report
 from kvnode.core.ring.keyspaces.comparisons import (
     Comparisons,
     has_compared_enough,
@@ -55,6 +57,7 @@ class UnprovenPartitions:
         "comparisons",
         "fences",
         "is_missed",
+        "lost",
         "on_marked",
     )  # fmt: skip
 
@@ -79,6 +82,7 @@ class UnprovenPartitions:
         """
         self.comparisons = Comparisons(number, topology)
         self.fences = Fences(number, topology, store_id)
+        self.lost = LostRanges(number, topology, self.is_proven)
         self.on_marked: Callable[[], None] = lambda: None
         """Called when partitions have become unproven."""
 
@@ -143,10 +147,13 @@ class UnprovenPartitions:
         """Return all partitions that this node owns."""
         return [Partition(each) for each in self._topology.partitions_of(self._number)]
 
-    def mark_unproven(self, partitions: Iterable[Partition]) -> None:
+    def mark_unproven(
+        self, partitions: Iterable[Partition], damage: Mapping[Partition, Report] | None = None
+    ) -> None:
         """Mark partitions as possibly lacking acknowledged writes (unproven).
 
-        The caller must discard their node clocks in the same write batch.
+        The caller must discard their node clocks in the same write batch. `damage` is a result of
+        `LostRanges.after_damage`.
         """
         self._generation += 1
         partitions = list(partitions)
@@ -154,6 +161,8 @@ class UnprovenPartitions:
         for partition in partitions:
             self._unproven[partition] = self._generation
             self._compared.pop(partition, None)
+            self.lost.on_unproven(partition)
+        self.lost.on_damage(damage or {})
         self._is_changed = True
         self._prove()
         if partitions:
@@ -189,6 +198,7 @@ class UnprovenPartitions:
         for partition in [each for each in self._unproven if each not in self._owned]:
             del self._unproven[partition]
             self._is_changed = True
+        self.lost.follow(topology)
         self._prove()
 
     def on_complete(
@@ -222,12 +232,14 @@ class UnprovenPartitions:
         return tuple(node for node in others if node not in compared and node != self._number)
 
     def load(self, data: bytes | None) -> None:
-        """Load the stored bitmap of unproven partitions (those still catching up) at startup."""
-        if data is None:
-            return
-        bits = int.from_bytes(data, "little")
-        owned = self.owned()
-        self.mark_unproven(each for each in owned if not data or bits >> each & 1)
+        """Load the stored bitmap of unproven partitions at startup, after the lost ranges."""
+        if data is not None:
+            bits, reports = int.from_bytes(data, "little"), self.lost.reports
+            unproven = [each for each in self.owned() if not data or bits >> each & 1]
+            # Unlike a bitmap, the mark for all partitions may be newer than the stored ranges.
+            damage = {each: reports[each] for each in unproven if data and each in reports}
+            self.mark_unproven(unproven, damage)
+        self.lost.follow(self._topology)
 
     def save(self, batch: WriteBatch) -> None:
         """Add the bitmap of unproven partitions (those still catching up) to a write batch, unless
@@ -235,6 +247,8 @@ class UnprovenPartitions:
         """
         if self.fences.is_changed:
             self.fences.save(batch)
+        if self.lost.unsaved:
+            self.lost.save(batch)
         if not self._is_changed:
             return
         self._is_changed = False
@@ -258,11 +272,16 @@ class UnprovenPartitions:
 
     def _prove_one(self, partition: Partition) -> bool:
         compared = self._compared.get(partition, {})
+        if partition in self.lost.damaged and self._topology.has_conditional_writes:
+            # The store keeps its id, so no fence excludes a proposal that it had accepted. Only the
+            # proposer may hold that proposal so far, and so every other replica must be compared.
+            compared = dict.fromkeys(compared, False)
         for keyspace in self._topology.keyspaces:
             if not has_compared_enough(self._topology, self._number, partition, keyspace, compared):
                 return False
         del self._unproven[partition]
         self._compared.pop(partition, None)
+        self.lost.on_proven(partition)
         self._is_changed = True
         return True
 

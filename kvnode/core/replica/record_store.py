@@ -495,6 +495,8 @@ class RecordStore:
         old, batch = self._records[key], self.batch
         self._records[key] = new
         batch.changes.append((_RECORDS, key, new))
+        if old:
+            batch.freed += len(old)
         for observer in self.observers:
             if key.find(observer.key_mark) >= 0:
                 observer.on_commit(key, old, new)
@@ -637,7 +639,7 @@ class RecordStore:
             was_open = True  # The damaged record may have had an unresolved conflict.
             self._uncount_damaged(key)
         self.tombstones.note(key, data, None, self.batch)
-        self.batch.delete(Family.RECORDS, key)
+        self.batch.delete(Family.RECORDS, key, len(data))
         self._report_discarded(key)
         if key in self._records:
             self._records[key] = None

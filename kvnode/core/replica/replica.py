@@ -14,12 +14,13 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple, assert_never
 
 from kvnode.core.base.codes import NEW_WRITES
 from kvnode.core.base.request_ids import RequestIdAllocator, is_client_request
+from kvnode.core.base.spans import single
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX, COUNTER_WRITERS_KEPT
 from kvnode.core.keys import Partition, StorageKey, keyspace_of
 from kvnode.core.messages.events import (
@@ -37,6 +38,7 @@ from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.dots import DotIssuer
 from kvnode.core.replica.hash_trees import HashTrees, trees_of
 from kvnode.core.replica.journal import Journal
+from kvnode.core.replica.lost_ranges import Report
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.paxos_marks import PaxosMarks
 from kvnode.core.replica.proofs import UnprovenPartitions
@@ -202,6 +204,11 @@ class Replica(RecordStore):
         is_current = self.number in self.topology.owner_numbers[partition]
         return is_current and not self.proofs.is_proven(partition)
 
+    def is_in_lost_range(self, key: StorageKey) -> bool:
+        """Return whether this replica cannot vouch that a key which it lacks is absent."""
+        lost = self.proofs.lost
+        return bool(lost.reports) and lost.includes(*single(key), keyspace_of(key))
+
     def last_own(self, partition: Partition) -> Dot:
         """Return the id (dot) of the last write of this process's current actor in a partition.
 
@@ -243,7 +250,9 @@ class Replica(RecordStore):
             ):
                 self._issuer.retire(partition)
 
-    def mark_unproven(self, partitions: Iterable[Partition]) -> None:
+    def mark_unproven(
+        self, partitions: Iterable[Partition], damage: Mapping[Partition, Report] | None = None
+    ) -> None:
         """Mark partitions as possibly lacking acknowledged writes (unproven), and discard their
         node clocks, because records may have been lost.
 
@@ -252,7 +261,7 @@ class Replica(RecordStore):
         gap of a write that this node has superseded in the meantime.
 
         The change is saved with the next write batch. Anti-entropy then lets the partitions catch
-        up.
+        up. `damage` is a result of `LostRanges.after_damage`.
         """
         doubted = list(partitions)
         self.losses += bool(doubted)
@@ -260,7 +269,7 @@ class Replica(RecordStore):
         for partition in doubted:
             self.node_clock.drop(partition, keep=self.last_own(partition).actor)
             self.marks.drop_closed(partition)
-        self.proofs.mark_unproven(partition for partition in doubted if partition in owned)
+        self.proofs.mark_unproven((each for each in doubted if each in owned), damage)
 
     def note_lost(self, key: StorageKey) -> None:
         """Discard the node clock of a damaged record's partition, and retire its actor, because the
@@ -329,7 +338,10 @@ class Replica(RecordStore):
             InvalidWrite, RecordLimitExceeded, UnreadableRecord: The write was not applied.
         """
         key, operation, now_ms = write.key, write.operation, write.moment.at_ms or self.wall_ms
-        if now < write.deadline_us and self._may_skip_decoding(key):
+        # A full disk accepts a delete, but not the counter that the delete may turn out to have
+        # missed. Repeating the delete would therefore never reset the counter.
+        may_miss_counter = self.refuses is not None and type(operation) is Delete
+        if now < write.deadline_us and not may_miss_counter and self._may_skip_decoding(key):
             partition = self._partition(key)
             apply, dot, number = operation.apply_encoded, self._issuer.next(partition), b""
             if type(operation) is Increment:
@@ -349,7 +361,7 @@ class Replica(RecordStore):
         if (change := operation.earlier_attempt(write, mine)) is None:
             is_doubtful = type(operation) is Increment and self._may_be_superseded(key, mine)
             if write.remote is None:
-                if is_doubtful or operation.should_read(write, mine, now_ms):
+                if is_doubtful or may_miss_counter or operation.should_read(write, mine, now_ms):
                     return None
             elif is_doubtful and not write.remote.is_complete:
                 raise UncheckedRecord
@@ -479,7 +491,8 @@ class Replica(RecordStore):
         is_proven = self.proofs.is_proven(self._partition(request.key))
         status = _DONE if is_proven else Status.UNPROVEN
         record = Encoded(data or b"")
-        return ReplicaReadReply(request.id, status, record, passed, b"", self.is_behind)
+        is_lost = not data and is_proven and self.is_in_lost_range(request.key)
+        return ReplicaReadReply(request.id, status, record, passed, b"", self.is_behind, is_lost)
 
     def _merge(self, request: ReplicaWrite) -> ReplicaWriteReply:
         key = request.key

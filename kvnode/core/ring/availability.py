@@ -5,9 +5,11 @@ Only replicas count. A fallback node can accept a write, but it cannot serve a k
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Set
 from typing import NamedTuple
 
+from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.ring.member_status import Unproven
 from kvnode.core.ring.quorums import (
     Quorum,
@@ -15,10 +17,13 @@ from kvnode.core.ring.quorums import (
     Scope,
     are_met,
     majority,
+    quorums,
     read_quorums,
     write_quorums,
 )
+from kvnode.core.ring.scopes import node_scope
 from kvnode.core.ring.topology import Keyspace, Topology
+from kvnode.core.ring.types import Consistency
 
 
 class LostQuorums(NamedTuple):
@@ -67,6 +72,40 @@ def lost_quorums(
         if lost:
             found.append(LostQuorums(keyspace.name, len(lost), frozenset[int]().union(*lost)))
     return found
+
+
+def served_partitions(topology: Topology, node: int, linked: Set[int]) -> int:
+    """Return the number of partitions in which a node reaches the quorums of ordinary requests.
+
+    The quorums are those of the default keyspace, or those of a `local` keyspace if it fares
+    better. No more than a majority of the replicas is required. A stricter quorum, such as w = n
+    or `each`, fails on all nodes alike, so it cannot show which nodes clients should avoid.
+
+    Args:
+        topology: The cluster's topology.
+        node: The number of the node that coordinates the requests.
+        linked: The nodes that it reaches, including itself.
+    """
+    needs = {
+        (
+            each.n,
+            Consistency.LOCAL if is_local else Consistency.GLOBAL,
+            min(max(each.r, each.w), majority(each.n)),
+        )
+        for each in topology.keyspaces
+        if (is_local := topology.is_multi_region and each.consistency is Consistency.LOCAL)
+        or each.name == DEFAULT_KEYSPACE
+    }
+    region, lists = node_scope(topology, node).region, Counter(topology.owner_numbers)
+    served = (
+        sum(
+            partitions
+            for replicas, partitions in lists.items()
+            if are_met(quorums(topology, replicas[:n], Scope(region, level), needed), linked)
+        )
+        for n, level, needed in sorted(needs)
+    )
+    return max(served, default=topology.partitions)
 
 
 def _needs(

@@ -184,6 +184,11 @@ def _with_members(
     return with_targets(topology, membership, epoch)
 
 
+def lists_changes_after(topology: Topology, epoch: int) -> bool:
+    """Return whether a topology still lists every operator's change that has followed an epoch."""
+    return len(topology.made) < CHANGES_KNOWN or topology.made[0].epoch <= epoch + 1
+
+
 def _most_recent(made: list[AppliedChange]) -> tuple[AppliedChange, ...]:
     """Return the applied changes that the topology keeps listing.
 

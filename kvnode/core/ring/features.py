@@ -112,6 +112,11 @@ class FeatureLevel(IntEnum):
     WEAK_RESPONSES = V0_6
     """Counts weak responses last, and passes hints on (kvnode.core.requests.hint_relay)."""
 
+    V0_7 = 7
+    """Release 0.7.0."""
+    COMMAND_TERMS = V0_7
+    """Applies a request's r and TTL at a key's home (kvnode.redis.state.terms)."""
+
     ALL_WRITE_OPERATIONS = V0_3
     """Coordinates every kind of forwarded write. A release that adds a kind raises this level."""
 

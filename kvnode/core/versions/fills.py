@@ -23,6 +23,19 @@ def is_invalidated(write_id: bytes, concurrent: Iterable[Version]) -> bool:
     return floor is not None and any(_rank(other) > (floor, write_id) for other in concurrent)
 
 
+def is_refused(write_id: bytes, unseen: Iterable[Version]) -> bool:
+    """Return whether a coordinator refuses a write as a fill, given the versions that it lacks.
+
+    Unlike a merge, a coordinator knows which of two fills with the same floor came first, and keeps
+    that one. The locks and the `add` that do without Paxos depend on this.
+    """
+    floor = floor_of(write_id)
+    # Only a fill has a write id in its rank.
+    return floor is not None and any(
+        other.write_id != write_id and _rank(other) > (floor, b"") for other in unseen
+    )
+
+
 def drop_invalidated(kept: dict[Dot, Version]) -> None:
     """Remove from `kept` the fills that another version in it outranks."""
     for dot, version in [*kept.items()]:

@@ -25,7 +25,7 @@ from kvnode.core.versions.duplicates import (
     latest_of,
 )
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version, find_write, join
-from kvnode.core.versions.fills import is_invalidated
+from kvnode.core.versions.fills import is_refused
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.layout import EXPLICIT, TOMBSTONE
 from kvnode.core.versions.merge import has_seen, newest_rival, put, replaced_at_put
@@ -60,6 +60,9 @@ class _Overwrite(Operation):
     is_tombstone: ClassVar[bool] = False
 
     def should_read(self, write: ClientWrite, record: Record, now_ms: int) -> bool:
+        return self._resets_counter(write, record)
+
+    def _resets_counter(self, write: ClientWrite, record: Record) -> bool:
         return type_of(record) is COUNTER or (self.is_tombstone and is_restart(write))
 
     def earlier_attempt(self, write: ClientWrite, record: Record) -> Change | None:
@@ -70,11 +73,12 @@ class _Overwrite(Operation):
         return None
 
     def apply(self, write: ClientWrite, record: Record, site: Site) -> Change:
-        if self.is_explicit and is_invalidated(write.write_id, _unseen(write, record)):
+        if self.is_explicit and is_refused(write.write_id, _unseen(write, record)):
             raise InvalidWrite(
                 "the key was written while its value was computed", Reason.FILL_INVALIDATED
             )
-        if type_of(record) is COUNTER or (self.is_tombstone and is_restart(write)):
+        has_read_counter = write.remote is not None and type_of(write.remote.record) is COUNTER
+        if has_read_counter or self._resets_counter(write, record):
             return self._reset_counter(write, record, site)
         timestamp, seen = Timestamp(write.timestamp), write.seen
         # A version with a timestamp far in the future was written while a clock was wrong. A put

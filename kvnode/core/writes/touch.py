@@ -82,7 +82,9 @@ class Touch(Operation):
             FutureRecord: No retry could have a high enough timestamp.
         """
         if type_of(record) is COUNTER:
-            count = COUNTER.state_of(record.versions).touch(write.timestamp, self.expires_ms)
+            count = COUNTER.state_of(record.versions)
+            if (header := count.ruling_header()) is None or header.created < write.timestamp:
+                count = count.touch(write.timestamp, self.expires_ms)
             site.require_plausible(_expiry_stamp(count))
             return with_count(write, record, count, site)._replace(kind=WriteKind.REPAIR)
         now_ms = self._time_ms(write, record, site.now_ms)

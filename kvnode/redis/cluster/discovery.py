@@ -66,7 +66,7 @@ class Discovery:
     def __init__(self, node: Node, why_closed: Callable[[], str]) -> None:
         self._node = node
         self._why_closed = why_closed
-        self._has_named_itself = False
+        self._has_named_itself = self._has_withdrawn = False
         self._missed_polls: dict[tuple[str, int], int] = {}
         """For each address that was offered, the number of polls since then."""
 
@@ -144,6 +144,12 @@ class Discovery:
             log.warning("redis_connections_closed note=Sentinel clients should use another node")
             end_connections()
 
+    def withdraw(self) -> bool:
+        """Stop offering this node. Return whether it has Sentinel clients that can move on."""
+        had_clients, self._has_named_itself = self._has_named_itself, False
+        self._has_withdrawn = True
+        return had_clients and bool(self.offered())
+
     def endpoint(self, member: Member) -> Endpoint:
         """Describe a member."""
         host, _, port = member.address.rpartition(":")
@@ -175,7 +181,8 @@ class Discovery:
         return Health.SUSPECTED if number in coordinator.reachable else Health.DOWN
 
     def _why_unable(self) -> str:
-        return self._why_closed() or self._node.why_clock_is_off
+        stopping = "this node is stopping" if self._has_withdrawn else ""
+        return self._why_closed() or stopping or self._node.why_clock_is_off
 
     def _is_cut_off(self) -> bool:
         """Return whether this node is in a minority that is too small for the default quorums.

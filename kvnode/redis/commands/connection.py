@@ -116,7 +116,8 @@ def auth(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 def reset(session: Session, _: list[bytes]) -> Steps[Reply]:
     """Return the connection to the state of a new one."""
     session.host.broker.unsubscribe_all(session)
-    session.transaction, session.watch, session.keyspace = None, None, DEFAULT_KEYSPACE
+    session.transaction, session.keyspace = None, DEFAULT_KEYSPACE
+    session.end_watch()
     session.protocol, session.name = 2, ""
     if session.login is not None:
         session.become((yield from session.login.with_certificate()))

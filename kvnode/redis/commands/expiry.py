@@ -21,8 +21,8 @@ from kvnode.redis.protocol.arguments import INT64_MAX, INT64_MIN
 from kvnode.redis.protocol.replies import CommandError, Reply, shown
 from kvnode.redis.state.session import Session
 from kvnode.redis.values import times
-from kvnode.redis.values.access import checked
-from kvnode.redis.values.headers import find_keys, retire_if_empty
+from kvnode.redis.values.access import checked, for_writer
+from kvnode.redis.values.headers import find_keys, header_in, header_read, retire_if_empty
 from kvnode.runtime.clients.requests import Write
 from kvproto.formats.expiry import NEVER, stored_expiry
 
@@ -128,6 +128,12 @@ def _set_expiry(session: Session, arguments: list[bytes], unit: times.Unit) -> S
 
 
 def _touch(session: Session, key: bytes, expires_ms: int) -> Steps[int]:
+    if (attempt := session.terms.identified) is not None and attempt.looks_back:
+        read = execute(header_read(session, key, is_use=False))
+        header = header_in((yield from for_writer(session, [key], read)))
+        if max(header.touched, header.cleared) > attempt.began:
+            # A change during the call stays. Writing it again hides the earlier attempts.
+            expires_ms = header.expiry or NEVER
     # The key is judged at a time before its new expiry, which may pass while the command runs.
     now_ms = min(session.now_ms(), expires_ms - 1) if expires_ms else 0
     result = yield from execute(Write(session.keyspace, key, Touch(expires_ms)))

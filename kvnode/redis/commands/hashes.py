@@ -121,6 +121,9 @@ def hsetnx(session: Session, arguments: list[bytes]) -> Steps[Reply]:
         yield from key.create()
         return Update(value, NEVER)
 
+    if (yield from for_writer(session, [key.key], key.earlier_rewrite(name))):
+        return True
+    yield from key.renew()
     return (yield from for_writer(session, [key.key], key.rewrite(name, plan)))
 
 
@@ -136,8 +139,13 @@ def hincrby(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     amount, name = integer(arguments[3]), field_name(arguments[2])
     key = TypedKey(session, arguments[1], KeyType.HASH, writes=True)
     key.require_storable(name, b"")
-    (result,) = yield from key.open_with(key.reads([name]))
-    if (member := key.member_in(name, result)) is not None:
+    total = None if session.terms.attempt is None else session.terms.attempt.total
+    (result,) = yield from key.open_with(key.reads([name], with_versions=total is not None))
+    member = key.member_in(name, result)
+    if total is not None and increments.has_counted(result, total):
+        if member is None:
+            return amount  # Somebody has removed the field since.
+    elif member is not None:
         increments.require_room(integer(member.value, increments.FIELD_IS_NO_INTEGER), amount)
     yield from key.create()
     # Until a deleted hash is swept, a delayed HINCRBY can still create the field with a timestamp
@@ -146,6 +154,8 @@ def hincrby(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     if may_be_old and result.timestamp <= key.watermark:
         yield from restart_field(key, name)
     target = Target(key.key, member_key(name), stamp=key.stamp)
+    if total is not None:
+        return (yield from increments.store_total(session, target, total))
     return (yield from increments.add(session, target, amount))
 
 
@@ -189,6 +199,8 @@ def hincrbyfloat(session: Session, arguments: list[bytes]) -> Steps[Reply]:
         yield from key.create()
         return Update(total, NEVER)
 
+    if earlier := (yield from key.earlier_rewrite(name, is_increment=True)):
+        return earlier[0] or floats.add(b"0", arguments[3])
     yield from key.rewrite(name, plan)
     return total
 

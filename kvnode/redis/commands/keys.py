@@ -28,9 +28,11 @@ from kvnode.redis.procedures.steps import Steps, execute, write_all
 from kvnode.redis.protocol.arguments import syntax_error
 from kvnode.redis.protocol.replies import OK, CommandError, Reply, Status
 from kvnode.redis.state.session import Session
+from kvnode.redis.state.terms import Attempt
 from kvnode.redis.typed.member_writes import STORED_MEMBERS_MAX
-from kvnode.redis.values.access import checked, distinct
-from kvnode.redis.values.headers import find_keys
+from kvnode.redis.values.access import checked, distinct, for_writer
+from kvnode.redis.values.attempts import own_write
+from kvnode.redis.values.headers import find_keys, header_read
 from kvnode.redis.values.latching import widen_latches
 from kvnode.runtime.clients.requests import Write
 
@@ -64,8 +66,25 @@ def delete(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     keys = distinct(arguments[1:])
     found = yield from find_keys(session, keys)
     # A key that seems absent gets a tombstone too, because its value may still be in a hint.
-    yield from write_all([Write(session.keyspace, key, Delete()) for key in keys])
+    writes = [Write(session.keyspace, key, Delete()) for key in keys]
+    if (attempt := session.terms.identified) is not None:
+        return (yield from _delete_once(session, attempt, writes[0], exists=bool(found)))
+    yield from write_all(writes)
     return len(found)
+
+
+def _delete_once(session: Session, attempt: Attempt, write: Write, *, exists: bool) -> Steps[bool]:
+    """Delete a key unless an earlier attempt has, and return whether it existed before that."""
+    read = None
+    if attempt.looks_back:
+        request = header_read(session, write.key, is_use=False)._replace(with_versions=True)
+        read = yield from for_writer(session, [write.key], execute(request))
+    own = own_write(attempt, read, b"" if exists else None)
+    if attempt.failed_at:  # The members that were written since then stay.
+        write = write._replace(timestamp=attempt.failed_at, began_ms=session.now_ms())
+    if not own.is_replaced:
+        yield from execute(own.apply_to(write, session.now_ms()))
+    return own.digest != 0
 
 
 @command(

@@ -26,15 +26,15 @@ from kvnode.redis.protocol.arguments import INT64_MAX, integer, integer_or_none,
 from kvnode.redis.protocol.replies import NULL_ARRAY, OK, CommandError, Reply, WrongArity
 from kvnode.redis.state.list_entries import CLAIM_BYTES
 from kvnode.redis.state.session import Session
+from kvnode.redis.state.terms import HeldClaims
 from kvnode.redis.typed.blocking import block, has_left, timeout_of
 from kvnode.redis.typed.homes import Procedure, call_home
 from kvnode.redis.typed.keys import TypedKey
 from kvnode.redis.typed.lists import procedures, takers
+from kvnode.redis.typed.lists.claims import POP_ITEMS_MAX
 from kvnode.redis.typed.summaries import SKIP_COST
 from kvproto.formats.reasons import Reason
 
-POP_ITEMS_MAX = 10_000
-"""The most items that one pop takes, whatever its count."""
 _LEFT, _RIGHT = b"", b"1"
 _ENDS = {b"LEFT": _LEFT, b"RIGHT": _RIGHT}
 _KEYS_AND_TIMEOUT = Keys(1, -2, 1)
@@ -292,7 +292,10 @@ def _pop_first(
         items, held = yield from takers.pop(session, key, end, min(count, POP_ITEMS_MAX))
         if items:
             claims = session.host, session.keyspace, key, held
-            session.after_reply(takers.release(*claims), if_lost=takers.give_back(*claims))
+            if (attempt := session.terms.identified) is not None:
+                attempt.claims = HeldClaims(key, held)  # Its client confirms them.
+            release = None if attempt else takers.release(*claims)
+            session.after_reply(release, if_lost=takers.give_back(*claims))
             return key, items
     return None
 

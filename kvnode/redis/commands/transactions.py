@@ -48,7 +48,7 @@ def exec_(session: Session, _: list[bytes]) -> Steps[Reply]:
     transaction, session.transaction = session.transaction, None
     if transaction is None:
         raise CommandError("EXEC without MULTI")
-    watch, session.watch = session.watch, None
+    watch = session.end_watch()
     if transaction.has_error:
         raise CommandError("Transaction discarded because of previous errors.", "EXECABORT")
     queued = yield from queued_keys(session, transaction.commands, watch)
@@ -70,7 +70,8 @@ def discard(session: Session, _: list[bytes]) -> Reply:
     """Drop the queued commands."""
     if session.transaction is None:
         raise CommandError("DISCARD without MULTI")
-    session.transaction = session.watch = None
+    session.transaction = None
+    session.end_watch()
     return OK
 
 
@@ -78,8 +79,8 @@ def discard(session: Session, _: list[bytes]) -> Reply:
     "WATCH", -2, keys=ALL_KEYS, roles=READS, allowed=Allowed.IN_MULTI,
     availability=Availability.MAJORITY,
     differences="EXEC finds changes by comparing, so it misses a key that was created and "
-    "deleted again. Of a hash, set, list or other typed key it compares the first and the last "
-    "256 members, and those that the connection has read since WATCH.",
+    "deleted again. The first WATCH of a large hash, set, list or other typed key covers only the "
+    "first and the last 256 members, and those that the connection then reads.",
 )  # fmt: skip
 def watch_(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Make the next EXEC fail if one of the keys changes."""
@@ -92,7 +93,7 @@ def watch_(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 @command("UNWATCH", 1)
 def unwatch(session: Session, _: list[bytes]) -> Reply:
     """Forget the watched keys."""
-    session.watch = None
+    session.end_watch()
     return OK
 
 

@@ -8,6 +8,7 @@ the reply that it would have got in its turn.
 Invariants:
 - The combined commands have the same caller, and so the same rights, level and region.
 - An invalid command fails alone.
+- A retry whose earlier attempt has written stands for no other command.
 """
 
 from __future__ import annotations
@@ -15,24 +16,34 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from contextlib import suppress
 from itertools import accumulate
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.arguments import integer, real
 from kvnode.redis.protocol.replies import CommandError, Reply
 from kvnode.redis.state.session import Session
 from kvnode.redis.state.shared_calls import ALONE, Alone, Share
+from kvnode.redis.state.terms import Attempt
 
 COMBINED: Final = frozenset(("HINCRBY", "HSET", "SADD", "ZADD", "SPOP"))
 _AMOUNT_BITS = 32
 """Larger increments run alone, so that any sum of the others fits into one write."""
 
 
+class Waiting(NamedTuple):
+    """A command that has joined a shared call."""
+
+    arguments: list[bytes]
+    attempt: Attempt | None
+
+
 def join_similar(
     session: Session, name: str, arguments: list[bytes]
-) -> Share[list[bytes], Reply] | None:
+) -> Share[Waiting, Reply] | None:
     """Join the call of the commands that can be combined with this one, if any can."""
     member: Hashable = None
+    if (attempt := session.terms.attempt) is not None and attempt.total is not None:
+        return None  # The client has combined its increments itself.
     with suppress(CommandError):
         match name, arguments[2:]:
             case "HINCRBY", [field, by] if (amount := integer(by)).bit_length() <= _AMOUNT_BITS:
@@ -50,24 +61,29 @@ def join_similar(
                 pass
     if member is None or session.watch is not None or not session.may_share_calls:
         return None
-    similar = id(session.caller), session.keyspace, name, arguments[1], member
-    return session.host.shared_calls.join(similar, arguments)
+    similar = session.sharing_group, name, arguments[1], member
+    return session.host.shared_calls.join(similar, Waiting(arguments, attempt))
 
 
 def run_combined(
-    run: Callable[[list[bytes]], Steps[Reply]], commands: list[list[bytes]]
+    session: Session, run: Callable[[list[bytes]], Steps[Reply]], waiting: list[Waiting]
 ) -> Steps[list[Reply | Alone]]:
     """Run similar commands as one, and return their replies. The first always gets a reply."""
+    commands = [each.arguments for each in waiting]
     if len(commands) == 1:
         return [(yield from run(commands[0]))]
     arguments, divide = _combine(commands)
-    reply = yield from run(arguments)
-    if not isinstance(reply, CommandError):
-        replies = divide(reply)
-    elif reply.code == "ERR":  # Nothing was written, and the error may concern only some of them.
+    last = waiting[-1].attempt
+    with session.joined_by([each.attempt for each in waiting]):
+        session.terms = session.terms._replace(attempt=last)  # The write is the last command's.
+        reply = yield from run(arguments)
+    is_error = isinstance(reply, CommandError)
+    is_replay = last is not None and last.replaced is not None
+    if is_replay or (isinstance(reply, CommandError) and reply.code == "ERR"):
+        # Nothing was written, and the reason may concern only some of the commands.
         replies = [(yield from run(commands[0]))]
     else:
-        replies = [reply] * len(commands)
+        replies = [reply] * len(commands) if is_error else divide(reply)
     return [*replies, *[ALONE] * (len(commands) - len(replies))]
 
 

@@ -34,8 +34,10 @@ from kvnode.redis.execution.resends import may_write
 from kvnode.redis.execution.rights import keyspace_after, note_denial, require_rights, selected_keys
 from kvnode.redis.execution.table import (
     COMMANDS,
+    ONE_KEY,
     READS,
     SUBCOMMANDS,
+    WRITES,
     Allowed,
     Availability,
     Command,
@@ -54,6 +56,7 @@ from kvnode.redis.state.shared_calls import ALONE
 from kvnode.redis.state.watch import Watch
 from kvnode.redis.values.headers import retire_if_empty
 from kvnode.redis.values.latching import release_latches, take_latches
+from kvnode.redis.values.reading_ahead import read_ahead
 from kvnode.redis.values.wholes import as_whole, new_moment
 
 ARGUMENTS_MAX = 250_000
@@ -78,6 +81,8 @@ _NAME_BYTES_MAX = 32
 _RUN_ALONE = (Order.ALONE, Order.POP)
 _READ, _PUT, _PUSH, _MEMBERS = Order.READ, Order.PUT, Order.PUSH, Order.MEMBERS
 """Access to enum members is slow."""
+_READING_FIRST = _READ, _PUSH, _MEMBERS
+_MAPPINGS = "hashes", "sorted_sets"
 _RUN_OTHERS = frozenset(("EXEC", "EVAL", "EVAL_RO", "EVALSHA", "EVALSHA_RO"))
 _QUEUED = Status("QUEUED")
 
@@ -197,7 +202,11 @@ class Wave:
                         return [reply]
                     share = None
                 try:
-                    yield from take_latches(session, {session.keyspace: latches})
+                    yield from take_latches(
+                        session,
+                        {session.keyspace: latches},
+                        may_read_ahead=stages is None and _may_read_ahead(session, first),
+                    )
                 except CommandError as error:
                     self.calls = [_refused(session, call, error, began_ns) for call in self.calls]
                 self._waited_ns = monotonic_ns() - began_ns
@@ -206,7 +215,8 @@ class Wave:
         outer, session.reply_memory = session.reply_memory, memory
         try:
             if share is not None:
-                yield from share.lead(partial(run_combined, partial(self._run_with, session)))
+                run = partial(self._run_with, session)
+                yield from share.lead(partial(run_combined, session, run))
                 reply = yield from share.result()
                 assert reply is not ALONE
                 replies = [reply]
@@ -274,13 +284,21 @@ class Wave:
         )
 
 
+def _may_read_ahead(session: Session, call: Call) -> bool:
+    """Return whether a command usually begins with reads, and can be abandoned after those."""
+    command = call.command
+    if command is None or call.is_one_step or call.observation or session.watch or session.whole:
+        return False
+    return call.order in _READING_FIRST or (command.keys is ONE_KEY and command.group in _MAPPINGS)
+
+
 def _refused(session: Session, call: Call, error: CommandError, began_ns: int) -> Call:
     """Return a call that only replies with an error, if it needed the latches that were busy."""
     if call.command is None or not call.keys:
         return call
     session.host.stats.note_error(call.command.name, began_ns, error)
     if call.command.name == "WATCH":  # A client that pipelines has already sent its EXEC.
-        session.watch = Watch()
+        session.watch = session.watch or Watch()
         session.watch.has_changed = True
     return Call(None, call.arguments, reply=error.with_traceback(None))
 
@@ -347,7 +365,8 @@ def prepare(session: Session, arguments: list[bytes]) -> Call:
         if transaction is not None:
             transaction.has_error = True
         if arguments[0][:_NAME_BYTES_MAX].upper() == b"EXEC":
-            session.transaction = session.watch = None
+            session.transaction = None
+            session.end_watch()
             why = f"Transaction discarded because of: {str(error).removeprefix('ERR ')}"
             return Call(None, arguments, reply=CommandError(why, "EXECABORT"))
         return Call(None, arguments, reply=error.with_traceback(None))
@@ -404,8 +423,9 @@ def _run_call(
             except WrongType:
                 reply = yield from _run_again(session, call, handler)
         else:
-            moment = new_moment(session.host, stops_time=not _shares_key_with_writers(call))
-            reply = yield from as_whole(session, moment, _run_whole(session, call, handler))
+            begin = partial(_begin_whole, session, call, handler)
+            is_early = session.latches.requested_at is not None
+            reply = yield from read_ahead(session, begin) if is_early else begin()
         if memory is not None and call.order is _READ:
             memory.hold(size_of_reply(reply))  # The reply waits for the rest of its wave.
     except Postponed:
@@ -441,6 +461,17 @@ def _shares_key_with_writers(call: Call) -> bool:
     """
     is_shared = call.order in (_PUSH, Order.POP, _MEMBERS)
     return is_shared and next(iter(call.latches.values()), EXCLUSIVE) != EXCLUSIVE
+
+
+def _begin_whole(session: Session, call: Call, handler: Handler) -> Steps[Reply]:
+    assert call.command is not None
+    queued = session.transaction  # Only EXEC and its like run after MULTI.
+    moment = new_moment(
+        session.host,
+        stops_time=not _shares_key_with_writers(call),
+        accepts_loss=call.command.roles == WRITES if queued is None else not queued.may_read,
+    )
+    return as_whole(session, moment, _run_whole(session, call, handler))
 
 
 def _run_whole(session: Session, call: Call, handler: Handler) -> Steps[Reply]:
@@ -531,6 +562,7 @@ def _queue(
         raise _too_many("transaction", NAMED_KEYS_MAX, "different keys")
     transaction.keys |= added
     transaction.may_write |= may_write(command)
+    transaction.may_read |= bool(command.roles) and command.roles != WRITES
     transaction.size += size
     transaction.commands.append(arguments)
     transaction.keyspace = keyspace_after(session, command, arguments)

@@ -7,26 +7,23 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from kvnode.core.typed_keys import KeyType, type_in
 from kvnode.redis.execution.dispatch import find_command, run_alone
 from kvnode.redis.isolation.buffer import NeedsLocks, fits, run_atomically
+from kvnode.redis.isolation.contention import note_conflict, take_turn
+from kvnode.redis.isolation.key_states import state_of
 from kvnode.redis.isolation.locks import Locks, run_locked
-from kvnode.redis.procedures.steps import Steps, execute, together
+from kvnode.redis.procedures.steps import Steps, together
 from kvnode.redis.protocol.replies import NULL_ARRAY, CommandError, Reply
 from kvnode.redis.state.session import Session
 from kvnode.redis.state.watch import WATCH_BYTES_MAX, WATCHED_KEYS_MAX, KeyState, Watch, digest_of
 from kvnode.redis.values.access import distinct
-from kvnode.redis.values.headers import PROBES_AT_ONCE, header_in, header_read, member_scan
+from kvnode.redis.values.headers import PROBES_AT_ONCE
 from kvnode.redis.values.leases import Name
-from kvnode.redis.values.rewrites import Target, read_latest
-
-COMPARED_MEMBERS = 256
-"""The number of members at each end of a typed key that WATCH remembers."""
 
 RunQueued = Callable[[Session, Locks | None], Steps[Reply]]
 """Runs a transaction's commands, and returns the reply of EXEC."""
@@ -44,7 +41,9 @@ def watch_keys(session: Session, keys: Sequence[bytes]) -> Steps[None]:
         names = [name for name in names if name not in watch.states]
         if len(watch.states) + len(names) > WATCHED_KEYS_MAX:
             raise CommandError(f"a connection can watch at most {WATCHED_KEYS_MAX:,} keys")
-        for name, state in zip(names, (yield from _states(session, names)), strict=True):
+        if not watch.states:
+            yield from take_turn(session, watch, names)
+        for name, state in zip(names, (yield from _states(session, names, {})), strict=True):
             watch.add(*name, state)
     except CommandError:
         watch.has_changed = True  # A client that pipelines has already sent its EXEC.
@@ -71,6 +70,7 @@ def run_watched(
 
     def run(inner: Session, locks: Locks | None = None) -> Steps[Reply]:
         if not (yield from records_are_unchanged(inner, watch)):
+            note_conflict(session, watch)
             return NULL_ARRAY
         if not (yield from reads_are_unchanged(inner, watch)):
             return NULL_ARRAY
@@ -85,7 +85,7 @@ def run_watched(
 
 def records_are_unchanged(session: Session, watch: Watch) -> Steps[bool]:
     """Return whether each watched key has the state that it had at WATCH."""
-    states = yield from _states(session, [Name(*each) for each in watch.states])
+    states = yield from _states(session, [Name(*each) for each in watch.states], watch.states)
     return states == list(watch.states.values())
 
 
@@ -114,47 +114,13 @@ def _in(session: Session, keyspace: str) -> Session:
     return session if keyspace == session.keyspace else replace(session, keyspace=keyspace)
 
 
-def _states(session: Session, names: list[Name]) -> Steps[list[KeyState]]:
+def _states(
+    session: Session, names: list[Name], earlier: Mapping[tuple[str, bytes], KeyState]
+) -> Steps[list[KeyState]]:
     states: list[KeyState] = []
     for start in range(0, len(names), PROBES_AT_ONCE):
+        some = names[start : start + PROBES_AT_ONCE]
         states += yield from together(
-            [
-                _state(_in(session, keyspace), key)
-                for keyspace, key in names[start : start + PROBES_AT_ONCE]
-            ]
+            [state_of(_in(session, each.keyspace), each.key, earlier.get(each)) for each in some]
         )
     return states
-
-
-def _state(session: Session, key: bytes) -> Steps[KeyState]:
-    seen = yield from read_latest(session, Target(key))
-    if seen.value is None:
-        return KeyState()
-    if (key_type := type_in(seen.value)) is None:
-        return KeyState(digest_of([seen.value, seen.version, seen.expires_ms]))
-    record = digest_of([seen.value, seen.expires_ms])
-    return KeyState(record, (yield from _ends(session, key, key_type)))
-
-
-def _ends(session: Session, key: bytes, key_type: KeyType) -> Steps[bytes]:
-    """Return a hash of the first and the last `COMPARED_MEMBERS` members of a typed key."""
-    now_ms, digests = session.now_ms(), []
-    watermark = header_in((yield from execute(header_read(session, key)))).watermark(now_ms)
-    for is_reverse in (False, True):
-        scan = member_scan(session, key, key_type.letter)._replace(is_reverse=is_reverse)
-        found: list[bytes] = []
-        while len(found) < COMPARED_MEMBERS:
-            page = yield from execute(scan._replace(limit=COMPARED_MEMBERS))
-            rows = zip(page.keys, page.rows, strict=True)
-            found += [
-                digest_of([bytes(name), row.value])
-                for name, row in rows
-                if row.timestamp > watermark
-            ]
-            if not page.cursor:
-                break
-            scan = scan._replace(cursor=page.cursor)
-        digests += found[:COMPARED_MEMBERS]
-        if len(found) < COMPARED_MEMBERS:
-            break
-    return digest_of(digests)

@@ -35,15 +35,17 @@ _REPEATS_MAX = 16
 """The most flushes after which one request is started again."""
 
 
-class _Run:
+class Run:
     """A generator that has been started and has not returned."""
 
-    __slots__ = ("caller", "missing", "on_done", "responses", "steps", "value_bytes")
+    __slots__ = ("amend", "caller", "missing", "on_done", "responses", "steps", "value_bytes")
 
     def __init__(self, steps: Steps[Any], caller: Caller, on_done: Callable[[Any], None]) -> None:
         self.steps, self.caller, self.on_done = steps, caller, on_done
         self.responses: list[Response | None] = []
         self.missing = self.value_bytes = 0
+        self.amend: Callable[[Request], Request] | None = None
+        """May be set after a suspension of the process, to change every request not yet started."""
 
 
 class _Batch:
@@ -54,9 +56,15 @@ class _Batch:
     def __init__(self, caller: Caller, repeats: int = 0) -> None:
         self.caller, self.repeats = caller, repeats
         self.requests: list[Request] = []
-        self.owners: list[tuple[_Run, int]] = []
-        self.sharers: dict[int, list[tuple[_Run, int]]] = {}
+        self.owners: list[tuple[Run, int]] = []
+        self.sharers: dict[int, list[tuple[Run, int]]] = {}
         """By the position of a read, the further runs that get its response."""
+
+    def amend(self) -> None:
+        """Let each run change its requests."""
+        for position, (run, _) in enumerate(self.owners):
+            if run.amend is not None:
+                self.requests[position] = run.amend(self.requests[position])
 
     def share_reads(self) -> None:
         """Keep only the first of equal reads of a header or a member."""
@@ -100,24 +108,25 @@ class Driver:
         self._batches: dict[int, _Batch] = {}
         """The batches that have not been started, by the identity of their `Caller`."""
         self._latch_waits = LatchWaits(self._wake)
-        self._woken: list[_Run] = []
+        self._woken: list[Run] = []
         """The runs whose wait for latches has ended. They continue before the batches start."""
         self._is_scheduled = False
         self._tasks: set[asyncio.Future[Any]] = set()
         self.running = 0
         """The number of generators that have not returned."""
 
-    def run(self, steps: Steps[Any], caller: Caller, on_done: Callable[[Any], None]) -> None:
+    def run(self, steps: Steps[Any], caller: Caller, on_done: Callable[[Any], None]) -> Run:
         """Run a generator to its end. `on_done` gets its result, possibly before this returns."""
         self.running += 1
-        self._resume(_Run(steps, caller, on_done), steps.send, None)
+        self._resume(run := Run(steps, caller, on_done), steps.send, None)
+        return run
 
     def close(self) -> None:
         """Abandon the commands that wait for a coroutine, because the node stops."""
         for task in self._tasks:
             task.cancel()
 
-    def _resume(self, run: _Run, resume: Callable[[Any], Any], value: Any) -> None:
+    def _resume(self, run: Run, resume: Callable[[Any], Any], value: Any) -> None:
         try:
             step = resume(value)
             while step == []:
@@ -141,7 +150,7 @@ class Driver:
         self.running -= 1
         run.on_done(result)
 
-    def _enqueue(self, run: _Run, requests: list[Request], caller: Caller) -> None:
+    def _enqueue(self, run: Run, requests: list[Request], caller: Caller) -> None:
         assert requests, "a step needs at least one request"
         if run.caller.consistency or run.caller.region:
             requests = [_in_scope(each, run.caller) for each in requests]
@@ -154,7 +163,7 @@ class Driver:
         for place in range(run.missing):
             batch.owners.append((run, place))
 
-    def _wake(self, run: _Run) -> None:
+    def _wake(self, run: Run) -> None:
         self._woken.append(run)
         self._schedule()
 
@@ -172,6 +181,8 @@ class Driver:
             if self._woken:
                 self._schedule()
             for batch in batches.values():
+                if self._executor.count_pauses():
+                    batch.amend()
                 if len(batch.requests) > 2:
                     batch.share_reads()
                 for start in range(0, len(batch.requests), FRAME_OPERATIONS_MAX):
@@ -190,7 +201,7 @@ class Driver:
         for run, place in batch.sharers.get(position, ()):
             self._deliver(run, place, response)
 
-    def _deliver(self, run: _Run, place: int, response: Response) -> None:
+    def _deliver(self, run: Run, place: int, response: Response) -> None:
         size = 0
         if type(response) is GetResult:
             size = len(response.value or b"")
@@ -224,14 +235,14 @@ class Driver:
         self._executor.start(again.requests, again.caller, partial(self._on_response, again, 0))
         return True
 
-    def _await(self, run: _Run, work: Coroutine[Any, Any, Any]) -> None:
+    def _await(self, run: Run, work: Coroutine[Any, Any, Any]) -> None:
         context = Context()
         context.run(CALLER.set, run.caller.principal)
         task = self._loop.create_task(work, context=context)
         self._tasks.add(task)
         task.add_done_callback(partial(self._on_awaited, run))
 
-    def _on_awaited(self, run: _Run, task: asyncio.Future[Any]) -> None:
+    def _on_awaited(self, run: Run, task: asyncio.Future[Any]) -> None:
         self._tasks.discard(task)
         try:
             if task.cancelled():

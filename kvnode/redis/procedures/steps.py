@@ -169,19 +169,7 @@ def as_node(command: Steps[T], region: str = "") -> Steps[T]:
 
 def without_use(command: Steps[T]) -> Steps[T]:
     """Run a generator whose reads do not count for the order of eviction, and return its result."""
-    try:
-        step = next(command)
-        while True:
-            if isinstance(step, list):
-                step = _not_as_use(step)
-            elif isinstance(step, AsNode | Traced):
-                step = step._replace(requests=_not_as_use(step.requests))
-            step = yield from _pass_on(step, command)
-    except (StopIteration, _Returned) as done:
-        result: T = done.value
-        return result
-    finally:
-        command.close()
+    return with_requests(command, _not_as_use)
 
 
 def _not_as_use(requests: list[Request]) -> list[Request]:
@@ -189,6 +177,33 @@ def _not_as_use(requests: list[Request]) -> list[Request]:
         each._replace(is_use=False) if isinstance(each, Read | ScanRequest) else each
         for each in requests
     ]
+
+
+def with_requests(
+    command: Steps[T],
+    change: Callable[[list[Request]], list[Request]],
+    on_responses: Callable[[list[Any]], None] = lambda _: None,
+) -> Steps[T]:
+    """Run a generator with the requests of each step changed, and return its result."""
+    try:
+        step = next(command)
+        while True:
+            if isinstance(step, list):
+                step = change(step)
+            elif isinstance(step, AsNode | Traced):
+                step = step._replace(requests=change(step.requests))
+            else:
+                step = yield from _pass_on(step, command)
+                continue
+            responses = yield step
+            on_responses(responses)
+            step = command.send(responses)
+            del responses  # They may be large.
+    except (StopIteration, _Returned) as done:
+        result: T = done.value
+        return result
+    finally:
+        command.close()
 
 
 def within(seconds: float, command: Steps[T], message: str) -> Steps[T]:

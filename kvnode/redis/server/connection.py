@@ -8,6 +8,9 @@ Invariants:
   to `client_bytes`, because many clients write a whole pipeline before they read any reply.
 - A command that has begun runs to its end, even if its client disconnects. A blocked command
   ends without a reply as soon as its client stops sending, or its connection is to be closed.
+- After a suspension of the process, no command of a client that has stopped sending starts a write,
+  because the client may have repeated it elsewhere and made further changes. The command gets an
+  error, in case the client has closed only its sending half.
 - A connection returns to the event loop after a few milliseconds, however much input it has.
 """
 
@@ -23,16 +26,19 @@ from typing import NamedTuple, cast
 
 from kvnode.redis.execution.dispatch import WAVE_COMMANDS_MAX, Call, Wave, prepare
 from kvnode.redis.execution.resends import ResendGuard
-from kvnode.redis.procedures.driver import Driver
+from kvnode.redis.procedures.driver import Driver, Run
 from kvnode.redis.protocol.parser import CommandParser, HttpRequest, ProtocolError
 from kvnode.redis.protocol.replies import Reply, encode, error_line
 from kvnode.redis.server.receipts import Receipts
 from kvnode.redis.state.logins import NOBODY
 from kvnode.redis.state.session import Session
+from kvnode.redis.values.attempts import end_writes
+from kvnode.redis.values.latching import suspended
 from kvnode.runtime.access.unauthenticated import CONNECTION_BYTES_MAX, Ticket
 from kvnode.runtime.clients.requests import Caller
 from kvnode.runtime.memory_budget import PartialMessages, UnreadOutput
 from kvnode.runtime.rejections import http_error
+from kvnode.runtime.sockets import has_failed, has_input, has_sent_eof
 
 log = logging.getLogger(__name__)
 
@@ -65,7 +71,7 @@ class Shared(NamedTuple):
         driver: Runs the commands.
         partial_messages: Limits the input and the transactions of authenticated connections.
         unread_output: Limits their unread replies.
-        check_pause: Closes the connections if the process has just been suspended.
+        check_pause: Calls `on_resumed` of each connection if the process has just been suspended.
         web_port: The node's HTTP port, for the error that an HTTP request gets.
     """
 
@@ -88,6 +94,7 @@ class RedisConnection(asyncio.Protocol):
     """
 
     reports_replies = True
+    fails_over = False
 
     def __init__(
         self,
@@ -109,6 +116,7 @@ class RedisConnection(asyncio.Protocol):
         self._waiting: list[Call] = []
         """The commands that did not fit into an earlier wave, or that it has postponed."""
         self._running: list[Call] = []
+        self._wave_run: Run | None = None
         self._resends = ResendGuard()
         self._error: ProtocolError | None = None
         self._out: list[bytes] = []
@@ -122,12 +130,18 @@ class RedisConnection(asyncio.Protocol):
         self._is_finished = False
         """Whether nothing more is written."""
         self._has_dropped_input = self._has_hung_up = False
+        self._may_be_stale = False
+        """Whether the input may have waited through a suspension of the process."""
         self._timer: asyncio.TimerHandle | None = None
         self.session = open_session(self)
         self._receipts = Receipts(transport, self.session, self._advance)
 
-    def start(self, first: bytes) -> None:
-        """Begin to serve the connection. `first` holds the bytes that were already read from it."""
+    def start(self, first: bytes, *, may_be_stale: bool = False) -> None:
+        """Begin to serve the connection. `first` holds the bytes that were already read from it.
+
+        With `may_be_stale`, the client may have connected while the process was suspended.
+        """
+        self._may_be_stale = may_be_stale
         self._transport.set_protocol(self)
         self._ticket.close = self._on_unauthenticated_limit
         session = self.session
@@ -219,6 +233,24 @@ class RedisConnection(asyncio.Protocol):
         self.session.interrupt()
         self._advance()
 
+    def close_if_paused(self, pause_s: float) -> None:
+        """Close the connection if its client is blocked, or has needed nothing for `pause_s`."""
+        session = self.session
+        is_blocked = session.waiter is not None and session.waiter.is_blocked
+        is_in_use = self._is_running or self.input_bytes or session.watch or session.transaction
+        has_paused = not is_in_use and monotonic() - self.active_at >= pause_s
+        if is_blocked or (has_paused and not has_input(self._transport)):
+            self.close()
+
+    def on_resumed(self) -> None:
+        """Keep the commands that have waited through a suspension of the process from writing."""
+        if self._has_stopped_sending():
+            self._may_be_stale = True
+            if self._wave_run is not None:
+                end_writes(self.session, self._wave_run)
+        else:
+            self.close()
+
     def hang_up(self) -> None:
         """Close the connection once the running command has ended, without sending its reply."""
         self.is_closing = self._has_hung_up = True
@@ -255,12 +287,14 @@ class RedisConnection(asyncio.Protocol):
                     self._is_running = has_begun = True
                     self._receipts.on_next_command()
                     session.host.totals.commands += len(wave.calls)
-                    self._running, steps = wave.calls, wave.run(session, may_postpone=True)
-                    self._shared.driver.run(steps, session.caller, self._on_replies)
+                    self._run(wave)
                 elif is_drained := not self._backlog or self._error is not None:
                     break
         finally:
             self._is_advancing = False
+        # This precedes the replies, because a client may stop sending as soon as it has them.
+        if self._may_be_stale and is_drained and not self.input_bytes:
+            self._may_be_stale = self._has_stopped_sending()
         if self._out:
             self._flush()
         if is_drained and self._error is not None:
@@ -273,6 +307,18 @@ class RedisConnection(asyncio.Protocol):
                 self._limit_input(is_drained)
         elif not self._is_running:
             self._finish()
+
+    def _run(self, wave: Wave) -> None:
+        self._running = wave.calls
+        if self._may_be_stale and self._has_stopped_sending():
+            self._on_replies([suspended()] * len(wave.calls))
+        else:
+            steps = wave.run(self.session, may_postpone=True)
+            run = self._shared.driver.run(steps, self.session.caller, self._on_replies)
+            self._wave_run = run if self._is_running else None
+
+    def _has_stopped_sending(self) -> bool:
+        return self.has_eof or has_sent_eof(self._transport) or has_failed(self._transport)
 
     def _is_turn_over(self) -> bool:
         return monotonic() - self.active_at > _TURN_S
@@ -287,6 +333,7 @@ class RedisConnection(asyncio.Protocol):
             self._loop.call_soon(self._continue)
 
     def _continue(self) -> None:
+        self._shared.check_pause()
         self._is_scheduled = False
         self._advance()
 
@@ -329,7 +376,7 @@ class RedisConnection(asyncio.Protocol):
         self._is_running, self._wave_bytes, self._held_bytes = False, 0, 0
         if not self._ticket.is_released and self.session.is_authenticated:
             self._ticket.release()
-        calls, self._running = self._running, []
+        calls, self._running, self._wave_run = self._running, [], None
         if postponed := calls[len(replies) :]:
             self._waiting[:0] = postponed
             self.session.host.totals.commands -= len(postponed)
@@ -449,7 +496,8 @@ class RedisConnection(asyncio.Protocol):
 
     def _drop_input(self) -> None:
         self._backlog, self._parser, self._waiting = bytearray(), CommandParser(), []
-        self.session.transaction = self.session.watch = None
+        self.session.transaction = None
+        self.session.end_watch()
         if self._counted_bytes:
             self._counted_bytes = 0
             self._shared.partial_messages.update(self, 0)

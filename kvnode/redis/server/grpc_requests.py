@@ -5,6 +5,7 @@ A request has a session of its own, so it leaves no state behind.
 Invariants:
 - If a request is refused as a whole, none of its commands has run, unless it was cancelled.
 - An item that is popped from a list is given back unless its reply is written to the stream.
+  The claims of a pop with a call id then stay, until a request to any node ends them.
 - Every command of an accepted request gets a reply. An error other than UNCERTAIN means that the
   command has changed nothing.
 """
@@ -15,17 +16,29 @@ from collections.abc import Callable
 from typing import Final
 
 from kvnode.core.messages.events import ErrorCode
+from kvnode.core.ring.rights import Role
+from kvnode.core.typed_keys import KeyType
+from kvnode.core.versions.hlc import Timestamp
 from kvnode.redis.commands import pubsub, scans, transactions
 from kvnode.redis.execution.dispatch import Call, waves_of
+from kvnode.redis.execution.resends import may_write
+from kvnode.redis.execution.rights import require_role
 from kvnode.redis.execution.table import COMMANDS, NO_KEYS, READS, SUBCOMMANDS, Command
 from kvnode.redis.procedures.steps import Steps, wait
 from kvnode.redis.protocol.parser import ARGUMENT_COST
 from kvnode.redis.protocol.replies import CommandError, NullArray, Reply, shown
+from kvnode.redis.server.grpc_terms import fill_claims
 from kvnode.redis.server.reply_trees import DEPTH_MAX, TooDeep, fill
 from kvnode.redis.state.session import NoConnection, Session
+from kvnode.redis.state.terms import Allowance, HeldClaims
+from kvnode.redis.typed.keys import TypedKey
+from kvnode.redis.typed.lists import takers
+from kvnode.redis.values.attempts import under_terms
+from kvnode.runtime.clients.executor import EXPIRED
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2
 from kvproto.formats.commands import COMMANDS_MAX, REPLIES_BYTES_MAX
+from kvproto.policy.command_retries import may_block
 
 _SMALL_REPLY_BYTES = 256
 """A reply of up to this size is sent even if the memory for replies is used up."""
@@ -62,7 +75,7 @@ def commands_of(message: kv_pb2.CommandsRequest) -> list[list[bytes]]:
                 f"{command.name} is not a data command, so it needs a Redis connection"
             )
         # An item that an earlier command has popped would be offered again during a long wait.
-        if command is not None and place and _may_block(command, arguments):
+        if command is not None and place and may_block(arguments):
             raise InvalidOperation(f"{command.name} blocks, so it must be the first of its request")
     return commands
 
@@ -113,6 +126,8 @@ class RunningRequest(NoConnection):
     def abandon(self) -> None:
         """End the request as soon as possible, because nobody waits for its replies."""
         self.is_abandoned = True
+        if (attempt := self.session.terms.attempt) is not None:
+            attempt.allowance = Allowance(attempt.allowance.until)
         self.close()
 
     def leave_in_doubt(self) -> None:
@@ -128,8 +143,19 @@ class RunningRequest(NoConnection):
         self._why_sent_away = why
         self.close()
 
-    def run(self, commands: list[list[bytes]]) -> Steps[None]:
-        """Run the commands, and complete `response`."""
+    def end_claims(self, claims: HeldClaims, *, is_confirmed: bool) -> Steps[None]:
+        """Remove a pop's claims or give its items back, and complete `response`."""
+        session, end = self.session, takers.release if is_confirmed else takers.give_back
+        try:
+            if session.host.gate is not None:
+                require_role(session.user(), Role.WRITE, session.keyspace, claims.key)
+            TypedKey(session, claims.key, KeyType.LIST)  # This checks the key's name.
+            yield from end(session.host, session.keyspace, *claims)
+        except CommandError as error:
+            fill(self.response.replies.add(), error)
+
+    def run(self, commands: list[list[bytes]], after: int = 0) -> Steps[None]:
+        """Run the commands with timestamps above `after`, and complete `response`."""
         session, replies = self.session, self.response.replies
         host, name = session.host, session.keyspace
         if commands and host.node.topology.keyspace(name) is None:  # noqa: SIM102
@@ -142,10 +168,12 @@ class RunningRequest(NoConnection):
                 break
             earlier = len(session.follow_ups)
             host.totals.commands += len(wave.calls)
-            results = yield from wave.run(session)
+            if after and any(map(_writes, wave.calls)):  # A reader must not move the clock.
+                host.clock.observe(Timestamp(after), host.wall_ms())
+            results = yield from under_terms(session, wave.run(session))
             self.hold(0)
             for call, reply in zip(wave.calls, results, strict=True):
-                self._add(call, reply)
+                self._add(call, self._unless_incomplete(call, reply))
             if self._has_lost_reply:
                 self._give_back(after=earlier)
         if self.is_abandoned:
@@ -153,6 +181,18 @@ class RunningRequest(NoConnection):
             return
         while len(replies) < len(commands):
             fill(replies.add(), self._not_run())
+        if (attempt := session.terms.attempt) is not None:
+            self.response.replaced_digest = attempt.replaced or 0
+            if attempt.claims is not None and session.follow_ups:
+                fill_claims(self.response.claims, attempt.claims)
+
+    def _unless_incomplete(self, call: Call, reply: Reply) -> Reply:
+        """Have a command repeated that has succeeded, but whose last writes came too late."""
+        attempt = self.session.terms.attempt
+        if attempt is None or not attempt.has_expired or attempt.claims is not None:
+            return reply
+        is_final = isinstance(reply, CommandError) or not _writes(call)
+        return reply if is_final else CommandError(EXPIRED, "UNCERTAIN")
 
     def _refuse(
         self, code: kv_pb2.ErrorCode.ValueType, outcome: kv_pb2.Outcome.ValueType, text: str
@@ -213,13 +253,11 @@ class RunningRequest(NoConnection):
         return CommandError(f"the command ran, but {why}", "UNCERTAIN")
 
 
+def _writes(call: Call) -> bool:
+    return call.command is not None and may_write(call.command)
+
+
 def _has_waited_in_vain(call: Call, reply: Reply) -> bool:
     """Return whether a blocking command has ended without a result."""
-    may_block = call.command is not None and _may_block(call.command, call.arguments)
-    return may_block and (reply is None or isinstance(reply, NullArray))
-
-
-def _may_block(command: Command, arguments: list[bytes]) -> bool:
-    if command.name == "XREAD":
-        return b"BLOCK" in (each.upper() for each in arguments[1:4:2])
-    return command.name.startswith(("BL", "BR", "BZ"))
+    is_blocking = call.command is not None and may_block(call.arguments)
+    return is_blocking and (reply is None or isinstance(reply, NullArray))

@@ -3,6 +3,7 @@
 Invariants:
 - Every request is answered once, or else its stream ends.
 - When a stream ends, its blocking commands end, and none of its commands begins.
+- An attempt ends at the latest `until` that arrived before its cancellation or its stream's end.
 - The requests and replies that a node holds are limited in number and in size.
 """
 
@@ -17,19 +18,26 @@ from kvnode.core.constants import OVERLOADED_RETRY_MS
 from kvnode.core.messages.events import ErrorCode
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.ring.topology import Consistency
+from kvnode.core.versions.hlc import Timestamp
 from kvnode.redis.procedures.driver import Driver
+from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.server.grpc_requests import RunningRequest, commands_of, size_of
+from kvnode.redis.server.grpc_terms import held_claims, terms_of
 from kvnode.redis.state.logins import Callers, Login
 from kvnode.redis.state.session import Host, Session
+from kvnode.redis.state.terms import Allowance
 from kvnode.runtime.access.gate import CallerConnection
 from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.call_stream import CallStream, Delivery
+from kvnode.runtime.clients.executor import EXPIRED
 from kvnode.runtime.clients.requests import Caller
 from kvnode.runtime.clients.unary import parse
 from kvnode.runtime.clients.validation import InvalidOperation, require_epoch
+from kvnode.runtime.clock import now_us
 from kvnode.runtime.grpc_wire import OTHER_CLUSTER, Stream
 from kvnode.runtime.memory_budget import MemoryBudget, PartialMessages
 from kvproto import kv_pb2
+from kvproto.formats.reasons import Reason
 from kvproto.transport.status import Code, StreamEnded
 
 UNSENT_RESPONSES_MAX = 1_024
@@ -105,6 +113,7 @@ class _CommandStream(CallStream[_Response]):
         self._unconfirmed: dict[int, RunningRequest] = {}
         """The requests that have ended, and whose popped items are still claimed."""
         self._request_bytes = self._reply_bytes = self._held_bytes = 0
+        self._allowance = Allowance()
         self._why_sent_away = ""
         self._leave_timer: asyncio.TimerHandle | None = None
 
@@ -142,14 +151,26 @@ class _CommandStream(CallStream[_Response]):
                 ended.leave_in_doubt()
         else:
             try:
+                self._extend_allowance(message)
                 size = size_of(message, len(data))
                 self._admit(message, size)
-                commands = commands_of(message)
+                request, steps = self._prepare(message)
             except InvalidOperation as exc:
                 self._respond(_refusal(message.id, exc))
             else:
-                self._start(message, commands, size)
+                self._start(request, steps, size, message.timeout_ms)
         return self._is_full
+
+    def _extend_allowance(self, message: kv_pb2.CommandsRequest) -> None:
+        """Let the running attempts go on. Raise InvalidOperation if the request is too late."""
+        if not (until := Timestamp(message.until)):
+            return
+        clock, now_ms = self._host.clock, self._host.wall_ms()
+        # A retry could not follow an end that the nodes' clocks do not accept.
+        if is_plausible := not clock.is_too_far(until, now_ms):
+            self._allowance.until = max(self._allowance.until, until)
+        if message.commands and not (is_plausible and until > clock.read(now_ms)):
+            raise InvalidOperation(EXPIRED, ErrorCode.TIMEOUT, Reason.ATTEMPT_EXPIRED)
 
     def _admit(self, message: kv_pb2.CommandsRequest, size: int) -> None:
         """Raise InvalidOperation if the node must not run a request now."""
@@ -176,9 +197,10 @@ class _CommandStream(CallStream[_Response]):
             text = "node overloaded: the requests in flight fill its memory"
             raise InvalidOperation(text, ErrorCode.OVERLOADED)
 
-    def _start(
-        self, message: kv_pb2.CommandsRequest, commands: list[list[bytes]], size: int
-    ) -> None:
+    def _prepare(self, message: kv_pb2.CommandsRequest) -> tuple[RunningRequest, Steps[None]]:
+        """Return a request and its steps, which have not begun, or raise InvalidOperation."""
+        commands = commands_of(message)
+        terms = terms_of(message, commands, self._allowance)
         level = region = ""
         if self._host.node.topology.is_multi_region:
             region = message.region
@@ -186,9 +208,10 @@ class _CommandStream(CallStream[_Response]):
         if (level, region) != (self._caller.consistency, self._caller.region):
             # Requests share batches only as long as they share this object.
             self._caller = self._caller._replace(consistency=level, region=region)
-        request = self._running[message.id] = RunningRequest(
+        request = RunningRequest(
             message.id, self._caller.principal.address, on_hold=self._hold, reserve=self._reserve
         )
+        request.fails_over = bool(message.until)
         request.session = Session(
             id=0,
             host=self._host,
@@ -198,15 +221,28 @@ class _CommandStream(CallStream[_Response]):
             login=self._login,
             keyspace=message.keyspace or DEFAULT_KEYSPACE,
             protocol=3,
+            terms=terms,
         )
+        is_confirmed, is_returned = message.HasField("confirmed"), message.HasField("returned")
+        if is_confirmed + is_returned + bool(commands) > 1:
+            raise InvalidOperation("a request has only one of commands, confirmed and returned")
+        if not (is_confirmed or is_returned):
+            return request, request.run(commands, message.after)
+        claims = held_claims(message.confirmed if is_confirmed else message.returned)
+        return request, request.end_claims(claims, is_confirmed=is_confirmed)
+
+    def _start(
+        self, request: RunningRequest, steps: Steps[None], size: int, timeout_ms: int
+    ) -> None:
+        self._running[request.response.id] = request
         self._shared.running += 1
         self._shared.requests.take(size)
         self._request_bytes += size
         timer = None
-        if message.timeout_ms:
-            timer = self._loop.call_later(message.timeout_ms / 1_000, request.close)
+        if timeout_ms:
+            timer = self._loop.call_later(timeout_ms / 1_000, request.close)
         on_done = partial(self._on_done, request, size, timer)
-        self._shared.driver.run(request.run(commands), self._caller, on_done)
+        self._shared.driver.run(steps, self._caller, on_done)
 
     def _on_done(
         self, request: RunningRequest, size: int, timer: asyncio.TimerHandle | None, _: None
@@ -242,7 +278,11 @@ class _CommandStream(CallStream[_Response]):
     async def _encode(self, responses: Sequence[_Response]) -> list[bytes]:
         if self._leave_timer is not None:
             self._leave_timer.cancel()
-        messages = (x.response if isinstance(x, RunningRequest) else x for x in responses)
+        messages = [x.response if isinstance(x, RunningRequest) else x for x in responses]
+        now_ms = self._host.wall_ms()
+        hlc = self._host.node.time_for_clients(now_us(), now_ms)
+        for each in messages:
+            each.hlc, each.wall_ms = hlc, now_ms
         return [each.SerializeToString() for each in messages]
 
     def _release(self, response: _Response, delivery: Delivery) -> None:
@@ -270,6 +310,7 @@ def _refusal(wire_id: int, why: InvalidOperation) -> kv_pb2.CommandsResponse:
         code=int(why.code),  # type: ignore[arg-type]
         outcome=kv_pb2.NOT_APPLIED,
         message=str(why),
+        reason=why.reason.value,
         retry_after_ms=OVERLOADED_RETRY_MS if why.code is ErrorCode.OVERLOADED else 0,
     )
     return kv_pb2.CommandsResponse(id=wire_id, failure=failure)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import count
 from time import monotonic
+from typing import cast
 
 import kvnode.redis.commands.catalog  # noqa: F401 (fills the command table)
 from kvnode.core.keys import StorageKey
@@ -47,6 +48,8 @@ log = logging.getLogger(__name__)
 
 _REPORT_S = 60.0
 _DRAIN_POLL_S = 0.005
+PAUSE_S = 0.05
+"""A stopping node takes a connection that has been silent for this long to be out of use."""
 
 
 class RedisService:
@@ -63,7 +66,8 @@ class RedisService:
         publication_queues: Returns the queues of the peers that take published messages.
         neighbours: Sends calls and notices to the other nodes.
         partial_messages: Limits the unfinished input of all the node's clients together.
-        check_pause: Calls `end_connections` if the process has just been suspended.
+        check_pause: Calls `on_resumed` if the process has just been suspended.
+        has_just_resumed: Returns whether a new connection may have waited through a suspension.
         web_port: The node's HTTP port, for the error that an HTTP request gets.
         latencies: The node's latency histograms, in which the commands count.
         begin_trace: Starts the span of a command, if spans are exported.
@@ -85,6 +89,7 @@ class RedisService:
         neighbours: Neighbours | None = None,
         partial_messages: PartialMessages | None = None,
         check_pause: Callable[[], None] = lambda: None,
+        has_just_resumed: Callable[[], bool] = lambda: False,
         web_port: int = 0,
         latencies: Latencies | None = None,
         begin_trace: BeginTrace | None = None,
@@ -92,6 +97,7 @@ class RedisService:
         fail: Callable[[BaseException], None],
     ) -> None:
         self._on_alarm = on_alarm
+        self._has_just_resumed = has_just_resumed
         self._driver = Driver(executor, fail, limits.clients_bytes)
         self._ids = count(1)
         self._why_shut, self._is_draining = why_closed, False
@@ -120,6 +126,7 @@ class RedisService:
             begin_trace=begin_trace,
             relay=Relay(publication_queues),
             neighbours=neighbours or LinkedNeighbours(),
+            count_pauses=executor.count_pauses,
         )
         self.expiries = ExpiryAnnouncer(node, feeds, self.host.relay, fail)
         self.host.broker.on_event_subscription = self.expiries.refresh
@@ -141,6 +148,7 @@ class RedisService:
         on_closed: Callable[[], None],
     ) -> None:
         """Take over a connection. `first` holds the bytes that were already read from it."""
+        may_be_stale = self._has_just_resumed()
         if rejection := self._rejection():
             self.host.totals.rejected_connections += 1
         else:
@@ -156,7 +164,7 @@ class RedisService:
             connection.reject(rejection)
         else:
             keep_alive(transport)
-            connection.start(first)
+            connection.start(first, may_be_stale=may_be_stale)
 
     def check(self) -> None:
         """Close the connections that would otherwise get errors for as long as they stay open."""
@@ -174,6 +182,32 @@ class RedisService:
         for session in list(self.host.sessions.values()):
             session.client.close()
         self.host.waiters.interrupt_all()
+
+    def on_resumed(self) -> None:
+        """Keep the commands that have waited through a suspension of the process from running."""
+        self.grpc.send_away()
+        for session in list(self.host.sessions.values()):
+            cast("RedisConnection", session.client).on_resumed()
+        self.host.waiters.interrupt_all()
+
+    async def see_off(self, timeout_s: float) -> None:
+        """Send Sentinel clients to other nodes, by closing each connection while it is not in use.
+
+        A library replaces a closed connection before its next command, but raises an error if the
+        connection closes during a command. New connections are still served meanwhile, because a
+        client may just have been given this node's address.
+        """
+        began = monotonic()
+        if not self.host.discovery.withdraw():
+            return
+        while (waited_s := monotonic() - began) < timeout_s:
+            clients = [cast("RedisConnection", each.client) for each in self.host.sessions.values()]
+            if waited_s > 2 * PAUSE_S and all(each.is_closing for each in clients):
+                return
+            for client in clients:
+                if not client.is_closing:
+                    client.close_if_paused(PAUSE_S)
+            await asyncio.sleep(PAUSE_S / 4)
 
     async def drain(self, timeout_s: float) -> None:
         """Take no further work, and wait for the running commands, at most for `timeout_s`."""

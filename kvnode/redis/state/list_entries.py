@@ -18,6 +18,7 @@ from random import Random
 from typing import Final, NamedTuple
 
 from kvnode.core.typed_keys import CLAIM_HEAD, CLAIM_MARK, KeyType
+from kvproto.policy.command_retries import CALL_ID_BYTES
 
 FIRST: Final = KeyType.LIST.letter
 """Sorts before every position."""
@@ -57,6 +58,19 @@ class Claim(NamedTuple):
         key, name, stamp = self.destination or (b"", b"", 0)
         head = CLAIM_HEAD.pack(self.command, self.written, stamp, len(key), len(name))
         return b"".join((CLAIM_MARK, head, key, name, self.item))
+
+
+def command_id(call_id: bytes, attempt: int) -> bytes:
+    """Return the command id of an attempt of a client's pop. Any other command has a random id."""
+    return call_id + attempt.to_bytes(COMMAND_ID_BYTES - CALL_ID_BYTES)
+
+
+def follows(command: bytes, other: bytes) -> bool:
+    """Return whether a command may take over the claims of another, or of itself.
+
+    A delayed attempt must not take those of its retry, whose client may have the item.
+    """
+    return command[:CALL_ID_BYTES] == other[:CALL_ID_BYTES] and command >= other != RETURNING
 
 
 def stored(item: bytes) -> bytes:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from random import Random
 from time import monotonic
@@ -38,6 +39,7 @@ from kvnode.redis.state.key_queues import KeyQueues
 from kvnode.redis.state.list_memory import ListMemories
 from kvnode.redis.state.logins import NOBODY, Login
 from kvnode.redis.state.shared_calls import SharedCalls
+from kvnode.redis.state.terms import NO_TERMS, Attempt, Terms
 from kvnode.redis.state.waiters import Waiter, Waiters
 from kvnode.redis.state.watch import Watch
 from kvnode.runtime.access.gate import Gate
@@ -105,6 +107,8 @@ class Host:
     """Reports an unexpected exception in the command with this name."""
     key_queues: KeyQueues = field(default_factory=KeyQueues)
     """Orders the procedures of the lists and streams whose home this node is."""
+    contended_until: dict[tuple[str, bytes], float] = field(default_factory=dict)
+    """Until when the watchers of each key take turns (kvnode.redis.isolation.contention)."""
     scripts: ScriptCache = field(default_factory=ScriptCache)
     workers: Workers = field(default_factory=Workers)
     """The processes in which scripts run."""
@@ -138,6 +142,8 @@ class Host:
     """The procedures that this node is running for other nodes."""
     waiters: Waiters = field(default_factory=Waiters)
     """The commands that are blocked."""
+    count_pauses: Callable[[], int] = lambda: 0
+    """Returns how often the process has been suspended."""
 
     def why_unable(self) -> str:
         """Return why work that any node can do must go to another one, or "" if it need not."""
@@ -157,6 +163,8 @@ class Client(Output, Protocol):
     """Whether the client has stopped sending. It may or may not still read."""
     reports_replies: bool
     """Whether it calls `Session.on_replied` after each wave of commands."""
+    fails_over: bool
+    """Whether it repeats a refused command at another node, so that waiting here is pointless."""
     address: str
     local_address: str
     opened_at: float
@@ -180,7 +188,7 @@ class Client(Output, Protocol):
 class NoConnection:
     """The `Client` of a session that has no connection, such as that of a background job."""
 
-    is_closing = has_eof = reports_replies = False
+    is_closing = has_eof = reports_replies = fails_over = False
     address = local_address = ""
     opened_at = active_at = 0.0
     input_bytes = unsent_bytes = 0
@@ -219,6 +227,7 @@ class Transaction:
     """The memory that the commands hold, in bytes."""
     keys: set[bytes] = field(default_factory=set)
     may_write: bool = False
+    may_read: bool = False
     has_error: bool = False
     """Whether a command was refused, so that EXEC must run none."""
 
@@ -231,6 +240,8 @@ class HeldLatches:
     names: set[int] = field(default_factory=set)
     is_alone: bool = False
     """Whether the wave has only one command."""
+    requested_at: int | None = None
+    """While that command reads ahead of its latches, the number of pauses before it asked."""
 
 
 @dataclass(slots=True)
@@ -254,7 +265,7 @@ class Whole:
     def begin_again(self, now_ms: int) -> None:
         """Move on to the present, because nothing that was read so far counts."""
         if self.moment.at_ms:
-            self.moment = Moment(now_ms, self.moment.is_admitted)
+            self.moment = self.moment._replace(at_ms=now_ms)
 
     def note_expiry(self, keyspace: str, key: bytes, expires_ms: int) -> None:
         """Note the expiry of a typed key that may be written."""
@@ -281,6 +292,7 @@ class Session:
     keyspace: str = DEFAULT_KEYSPACE
     protocol: int = 2
     """The RESP version of the replies."""
+    terms: Terms = NO_TERMS
     transaction: Transaction | None = None
     watch: Watch | None = None
     locks: object = None
@@ -346,12 +358,35 @@ class Session:
 
         A pipeline's commands run in lockstep, a script's may be buffered, and spans need requests.
         """
-        return self.latches.is_alone and self.may_block and self.host.begin_trace is None
+        is_latched_alone = self.latches.is_alone and self.latches.requested_at is None
+        return is_latched_alone and self.may_block and self.host.begin_trace is None
+
+    @property
+    def sharing_group(self) -> Hashable:
+        """Equal for the sessions whose commands have the same rights, scope and terms."""
+        return id(self.caller), self.keyspace, self.terms.kind
+
+    @contextmanager
+    def joined_by(self, attempts: Iterable[Attempt | None]) -> Iterator[None]:
+        """Make the block's writes respect the ends of these attempts too."""
+        terms = self.terms
+        self.terms = terms._replace(companions=(*terms.companions, *filter(None, attempts)))
+        try:
+            yield
+        finally:
+            self.terms = terms
 
     @property
     def moment(self) -> Moment:
         """The moment of the running command."""
         return PRESENT if self.whole is None else self.whole.moment
+
+    def end_watch(self) -> Watch | None:
+        """Stop watching keys, and return what was watched."""
+        watch, self.watch = self.watch, None
+        if watch is not None:
+            watch.turns.close()
+        return watch
 
     def now_ms(self) -> int:
         """Return the time by which the running command judges expiries, and computes new ones."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
+from contextlib import ExitStack
 from typing import NamedTuple
 
 from kvnode.redis.protocol.parser import ARGUMENT_COST
@@ -33,8 +34,10 @@ class KeyState(NamedTuple):
 
     record: bytes = b""
     """Stands for the key's type and expiry, and for a string's value and version."""
-    members: bytes = b""
-    """Stands for the first and the last members of a typed key."""
+    members: int = 0
+    """Stands for the members of a typed key."""
+    is_partial: bool = False
+    """Whether `members` covers only the first and the last ones."""
 
 
 class Watch:
@@ -48,6 +51,8 @@ class Watch:
         self.has_changed = False
         """Whether EXEC must fail, because a change has been seen or cannot be ruled out."""
         self.size = 0
+        self.turns = ExitStack()
+        """Its places in the queues of contended keys (kvnode.redis.isolation.contention)."""
 
     @property
     def is_full(self) -> bool:

@@ -97,7 +97,7 @@ def block(
                     raise
                 waiters.step_aside(waiter)
             except CommandError as failure:
-                if failure.code not in _TRANSIENT:
+                if session.client.fails_over or failure.code not in _TRANSIENT:
                     raise
                 error = failure
             session.client.hold(sum(map(len, keys)) + ARGUMENT_COST * len(keys))

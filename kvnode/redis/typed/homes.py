@@ -31,6 +31,9 @@ from kvnode.core.ring.topology import Topology
 from kvnode.redis.procedures.steps import Steps, as_node
 from kvnode.redis.protocol.replies import CommandError, Reply, WrongType
 from kvnode.redis.state.session import Host, Session, node_session
+from kvnode.redis.state.terms import NO_TERMS, Allowance, Attempt, Terms
+from kvnode.redis.values.attempts import under_terms
+from kvnode.redis.values.reading_ahead import confirm_latches
 from kvnode.redis.values.wholes import as_whole
 from kvnode.runtime.peers.calls import CALL_BYTES_MAX, Respond
 from kvproto.formats.released_texts import Carrier, decode_reason, encode_message
@@ -117,9 +120,11 @@ def call_home(
         CommandError: The procedure raised it, or no home has answered.
     """
     host = session.host
-    _require_support(host)
+    _require_support(host, session.terms)
     homes = _healthy_first(host, replicas_of(host.node.topology, session.keyspace, key))
     generation = _generation(host, session.keyspace)
+    if homes[:1] != [host.node.number] or host.why_unable():
+        yield from confirm_latches(session)
     if len(homes) > 1 and (yield from _fails_to_respond(host, homes[0])):
         try:
             return (yield from _call(session, key, procedure, arguments, homes[1:], generation))
@@ -164,6 +169,7 @@ def _call(
                     continue
                 _require_generation(host, session.keyspace, generation)
                 home, moment = _home_session(host, session.keyspace, region), session.moment
+                home.terms = session.terms
                 return (yield from _run(home, registered, key, arguments, moment, must_finish))
             request = request or _request(
                 session.keyspace,
@@ -174,6 +180,7 @@ def _call(
                 region,
                 session.moment,
                 must_finish,
+                session.terms,
             )
             if (data := (yield from host.neighbours.call(node, request, CALL_TIMEOUT_S))) is None:
                 continue
@@ -232,10 +239,12 @@ def _value_in(data: bytes | None) -> Reply:
     return _decode(response.value) if response.HasField("value") else None
 
 
-def _require_support(host: Host) -> None:
+def _require_support(host: Host, terms: Terms) -> None:
     node = host.node
-    if older := node.peer_levels.lacking(FeatureLevel.TYPED_KEYS, node.topology.members):
-        what = "hashes, sets, lists and the other data types"
+    feature, what = FeatureLevel.TYPED_KEYS, "hashes, sets, lists and the other data types"
+    if terms.r or terms.ttl_ms or terms.expires_ms:
+        feature, what = FeatureLevel.COMMAND_TERMS, "r and ttl for lists"
+    if older := node.peer_levels.lacking(feature, node.topology.members):
         text = f"{older[0]} runs a version that does not support {what}: upgrade it first"
         raise CommandError(text, "NOREPLICAS")
 
@@ -270,11 +279,13 @@ def _name_of(host: Host, node: int) -> str:
 def _request(
     keyspace: str, generation: int, key: bytes, procedure: Procedure, arguments: list[bytes],
     region: str = "", moment: Moment = PRESENT, must_finish: bool = False,
+    terms: Terms = NO_TERMS,
 ) -> bytes:  # fmt: skip
     request = HomeRequest(
         procedure=procedure.__name__, keyspace=keyspace, generation=generation, key=key,
         arguments=arguments, region=region, at_ms=moment.at_ms, admitted=moment.is_admitted,
-        must_finish=must_finish,
+        must_finish=must_finish, until=terms.until, r=terms.r, ttl_ms=terms.ttl_ms,
+        expires_ms=terms.expires_ms, accepts_loss=moment.accepts_loss,
     ).SerializeToString()  # fmt: skip
     if len(request) > CALL_BYTES_MAX:
         raise CommandError(f"the arguments must be at most {CALL_BYTES_MAX:,} bytes in total")
@@ -340,13 +351,15 @@ def _serve(host: Host, request: HomeRequest, size: int, respond: Respond) -> Ste
     registered, load = PROCEDURES[request.procedure], host.served_calls
     session = _home_session(host, request.keyspace, request.region)
     session.client.reports_replies = True
+    attempt = Attempt(Allowance(request.until)) if request.until else None
+    session.terms = Terms(attempt, request.r, request.ttl_ms, request.expires_ms)
     load.count += 1
     load.size += size
     try:
         arguments, response = list(request.arguments), HomeResponse()
-        key, moment = request.key, Moment(request.at_ms, request.admitted)
-        reply = yield from _run(session, registered, key, arguments, moment, request.must_finish)
-        _encode(reply, response.value)
+        key, moment = request.key, Moment(request.at_ms, request.admitted, request.accepts_loss)
+        steps = _run(session, registered, key, arguments, moment, request.must_finish)
+        _encode((yield from under_terms(session, steps)), response.value)
         data = response.SerializeToString()
     except CommandError as error:
         # If this node can no longer serve, the next home can finish what is safe to repeat.

@@ -6,7 +6,7 @@ the key's type, and each type defines the rest.
 Invariants:
 - A command sees only the members above the watermark, judged by the time of its moment.
 - A member's timestamp exceeds the watermark, and that of the version which the command has read.
-- A key's header is acknowledged before its first member is written.
+- A key's header, with any TTL that the request sets, is acknowledged before a member is written.
 - The timestamp is taken before the header is read. A member that races with a delete or an expiry
   therefore tends to be removed with the key, and not to be left without a header.
 """
@@ -14,8 +14,8 @@ Invariants:
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from kvnode.core.constants import KEY_BYTES_MAX, PAGE_KEYS, PAGE_KEYS_SMALL
 from kvnode.core.keys import encode_key, partition_of_key
@@ -25,6 +25,7 @@ from kvnode.core.ring.quorums import write_quorums
 from kvnode.core.ring.topology import Consistency
 from kvnode.core.typed_keys import MEMBER_MARK, KeyType, MemberKey, type_in
 from kvnode.core.versions.hlc import LOGICAL_BITS, Timestamp
+from kvnode.core.versions.types.header import Header
 from kvnode.core.writes.put import Delete, Put
 from kvnode.redis.procedures.steps import (
     REQUESTS_PER_STEP,
@@ -39,7 +40,9 @@ from kvnode.redis.procedures.steps import (
 from kvnode.redis.protocol.replies import CommandError, WrongType
 from kvnode.redis.protocol.reply_memory import ELEMENT_COST
 from kvnode.redis.state.session import Session
+from kvnode.redis.state.terms import Attempt
 from kvnode.redis.values.access import checked, for_writer
+from kvnode.redis.values.attempts import OwnWrite, overwrite_during, own_write, repeat_id
 from kvnode.redis.values.headers import (
     has_members,
     header_in,
@@ -48,7 +51,15 @@ from kvnode.redis.values.headers import (
     member_scan,
     retire,
 )
-from kvnode.redis.values.rewrites import OnWon, Plan, Target, rewrite
+from kvnode.redis.values.rewrites import (
+    Guess,
+    OnWon,
+    Plan,
+    Target,
+    has_rewritten,
+    read_latest,
+    rewrite,
+)
 from kvnode.redis.values.stored import generation_of
 from kvnode.runtime.clients.requests import (
     Read,
@@ -58,7 +69,9 @@ from kvnode.runtime.clients.requests import (
     Write,
     WriteResult,
 )
-from kvproto.formats.expiry import NEVER
+from kvproto.formats.expiry import NEVER, stored_expiry
+
+T = TypeVar("T")
 
 TYPED_KEY_BYTES_MAX = KEY_BYTES_MAX - 512
 """The longest name of a typed key. The rest of the limit on keys is for the names of members."""
@@ -68,6 +81,10 @@ REPLY_MEMBERS_MAX = 100_000
 """The most members in one reply."""
 ID_BYTES = 16
 """The length of the hash that stands for a member in its name."""
+
+
+Attempts: TypeAlias = Mapping[bytes, Attempt]
+"""For each member that is written under a call id, the attempt that writes it."""
 
 
 class Member(NamedTuple):
@@ -122,7 +139,7 @@ def reset_missed_counters(writes: Sequence[Write], results: Sequence[WriteResult
         CommandError: A repeat failed, which is UNCERTAIN.
     """
     repeats = [
-        write._replace(timestamp=result.newer + 1)
+        write._replace(timestamp=result.newer + 1, write_id=repeat_id(write.write_id))
         for write, result in zip(writes, results, strict=True)
         if result.newer == write.timestamp
     ]
@@ -143,19 +160,32 @@ class TypedKey:
             one replica if a read quorum is out of reach, so both sides of a partition can write.
             A node that has no write quorum either does not, because a command that finds nothing
             to remove would succeed with that replica's stale reply.
+        attempts: By the member's name, the attempts whose plain writes a retry must recognise.
 
     Raises:
         CommandError: The key is empty, too long or reserved.
     """
 
     def __init__(
-        self, session: Session, key: bytes, key_type: KeyType, *, writes: bool = False
+        self,
+        session: Session,
+        key: bytes,
+        key_type: KeyType,
+        *,
+        writes: bool = False,
+        attempts: Attempts | None = None,
     ) -> None:
         if len(checked(key)) > TYPED_KEY_BYTES_MAX:
             limit = f"{TYPED_KEY_BYTES_MAX:,} bytes"
             raise CommandError(f"the key of a {key_type.label} must be at most {limit}")
         self.session, self.key, self.key_type = session, key, key_type
         self._writes, self._r = writes, 0
+        self._attempts = attempts or {}
+        self._own_writes: dict[bytes, OwnWrite] = {}
+        self.as_shown: Callable[[bytes], bytes] = bytes
+        """Converts a member's value to the form whose digest a client can compute."""
+        self._renewed_at = 0
+        """The value that `stamp` had when the request's TTL was last written."""
         self._generation = generation_of(session)
         wall_ms = session.host.wall_ms()
         self.now_ms = session.moment.at_ms or wall_ms
@@ -176,8 +206,8 @@ class TypedKey:
 
     def open_page(self, span: Span, limit: int = PAGE_KEYS_SMALL) -> Steps[Page]:
         """Read the header, and return the first page of a span."""
-        (result,) = yield from self.open_with([self._scan(span, limit)])
-        return self._page(result)
+        (result,) = yield from self.open_with([self.scan(span, limit)])
+        return self.page_in(result)
 
     def open_with(self, requests: Sequence[Request]) -> Steps[list[Any]]:
         """Read the header in one step with other requests, and return their results.
@@ -209,18 +239,37 @@ class TypedKey:
 
     # ---- reading ---------------------------------------------------------------------------
 
-    def reads(self, names: Sequence[bytes]) -> list[Request]:
+    def reads(self, names: Sequence[bytes], *, with_versions: bool = False) -> list[Request]:
         """Return the requests that read members. `member_in` interprets their results."""
         keyspace, key = self.session.keyspace, self.key
-        return [Read(keyspace, MemberKey(MEMBER_MARK + name), key) for name in names]
+        attempts = self._attempts
+        in_full = {x for x in names if with_versions or (x in attempts and attempts[x].looks_back)}
+        return [
+            Read(keyspace, MemberKey(MEMBER_MARK + name), key, with_versions=name in in_full)
+            for name in names
+        ]
 
     def member_in(self, name: bytes, result: GetResult) -> Member | None:
         """Return the member that a read has found if it counts, and stamp later writes above it."""
         if self._writes and result.timestamp >= self.stamp:
             self.stamp_after(result.timestamp)
-        if result.value is None or result.timestamp <= self.watermark:
-            return None
-        return Member(name, result.value, result.timestamp)
+        value = result.value if result.timestamp > self.watermark else None
+        if (attempt := self._attempts.get(name)) is not None:
+            changed_at = max(result.timestamp, self.header.cleared)
+            self._own_writes[name] = own_write(
+                attempt, result, value and self.as_shown(value), changed_at
+            )
+        return None if value is None else Member(name, value, result.timestamp)
+
+    def earlier_write(self, name: bytes) -> OwnWrite | None:
+        """Return the write that an earlier attempt has made of a member which has been read."""
+        own = self._own_writes.get(name)
+        return own if own is not None and own.is_earlier else None
+
+    def existed(self, name: bytes, found: Member | None) -> bool:
+        """Return whether a member existed before the call, given what this attempt has found."""
+        earlier = self.earlier_write(name)
+        return found is not None if earlier is None else earlier.digest != 0
 
     def get(self, names: Sequence[bytes]) -> Steps[list[Member | None]]:
         """Return the members with these names."""
@@ -235,8 +284,8 @@ class TypedKey:
 
     def page(self, span: Span, limit: int = PAGE_KEYS, cursor: bytes = b"") -> Steps[Page]:
         """Return a page of a span, with at most `limit` members."""
-        (result,) = yield from self.run([self._scan(span, limit)._replace(cursor=cursor)])
-        return self._page(result)
+        (result,) = yield from self.run([self.scan(span, limit)._replace(cursor=cursor)])
+        return self.page_in(result)
 
     def take(
         self, span: Span, count: int | None, *, first: Page | None = None, advice: str = ""
@@ -273,7 +322,7 @@ class TypedKey:
             members, cursor = yield from self.page(span, limit, cursor)
             return len(members), cursor
         what = ScanDetail.KEYS if limit else ScanDetail.COUNT
-        (page,) = yield from self.run([self._scan(span, limit)._replace(what=what, cursor=cursor)])
+        (page,) = yield from self.run([self.scan(span, limit)._replace(what=what, cursor=cursor)])
         return page.total, page.cursor
 
     # ---- writing ---------------------------------------------------------------------------
@@ -286,12 +335,34 @@ class TypedKey:
         self.stamp = max(host.clock.tick(now_ms), timestamp + 1)
 
     def create(self) -> Steps[None]:
-        """Give the header its type, unless it has it. This must precede the write of a member."""
+        """Give the header its type and the request's TTL. This must precede a member's write."""
         if self.has_type:
+            yield from self.renew()
             return
         settings = self.session.host.node.topology.keyspace(self.session.keyspace)
         expires_ms = self.now_ms + 1_000 * settings.ttl_s if settings and settings.ttl_s else 0
         header = self.header.create(self.key_type, self.stamp, self.now_ms, expires_ms)
+        yield from self._write_header(self._with_ttl(header) or header)
+
+    def renew(self) -> Steps[None]:
+        """Give a key that has its type the request's TTL, if the request has one."""
+        if self.has_type and (header := self._with_ttl(self.header)) is not None:
+            yield from self._write_header(header)
+
+    def _with_ttl(self, header: Header) -> Header | None:
+        """Return a header with the request's TTL, or None if there is none to write."""
+        terms, host = self.session.terms, self.session.host
+        if not (terms.ttl_ms or terms.expires_ms) or self._renewed_at == self.stamp:
+            return None
+        self._renewed_at = self.stamp
+        # An expiry removes the members up to the timestamp at which it was set. That one lies above
+        # the members of the next step, so none outlives even a TTL that has already passed.
+        touched = max(self.stamp + REQUESTS_PER_STEP, header.touched + 1)
+        host.clock.observe(Timestamp(touched), host.wall_ms())
+        expires_ms = terms.expires_ms or min(self.now_ms + terms.ttl_ms, NEVER)
+        return header.touch(touched, stored_expiry(expires_ms))
+
+    def _write_header(self, header: Header) -> Steps[None]:
         write = header_write(self.session, self.key, header)
         yield from execute(write._replace(generation=self._generation))
         self.header, self.has_type = header, True
@@ -304,10 +375,17 @@ class TypedKey:
     def writing(self, name: bytes, value: bytes | None, stamp: int) -> Write:
         """Return the request that stores a member, or removes it if `value` is None."""
         operation = Delete() if value is None else Put(value, NEVER)
-        return Write(
+        write = Write(
             self.session.keyspace, MemberKey(MEMBER_MARK + name), operation, self.key,
             timestamp=stamp, generation=self._generation,
         )  # fmt: skip
+        own = self._own_writes.get(name)
+        return write if own is None else own.apply_to(write, self.now_ms)
+
+    def still_needed(self, changes: Mapping[bytes, T]) -> Mapping[bytes, T]:
+        """Leave out the changes of an earlier attempt that another write has replaced."""
+        done = {name for name, own in self._own_writes.items() if own.is_replaced}
+        return {x: change for x, change in changes.items() if x not in done} if done else changes
 
     def write(self, changes: Mapping[bytes, bytes | None]) -> Steps[None]:
         """Store members and remove those whose value is None, creating the key if necessary.
@@ -317,11 +395,12 @@ class TypedKey:
         Raises:
             CommandError: A member is too large, or a write failed.
         """
+        changes = self.still_needed(changes)
         values = [(name, value) for name, value in changes.items() if value is not None]
         for name, value in values:
             self.require_storable(name, value)
-        if values:
-            yield from self.create()
+        if not all(map(self.earlier_write, changes)):
+            yield from self.create() if values else self.renew()
         stamp, host = self.stamp, self.session.host
         self.stamp += len(changes)
         host.clock.observe(Timestamp(self.stamp), host.wall_ms())
@@ -330,14 +409,42 @@ class TypedKey:
         if self.key_type is KeyType.HASH:
             yield from reset_missed_counters(writes, results)
 
-    def rewrite(self, name: bytes, plan: Plan, on_won: OnWon | None = None) -> Steps[bool]:
+    def rewrite(
+        self, name: bytes, plan: Plan, on_won: OnWon | None = None, guess: Guess | None = None
+    ) -> Steps[bool]:
         """Change one member by a conditional write, as kvnode.redis.values.rewrites does.
 
         A plan that stores a value must call `create` first, and use the expiry NEVER.
         """
-        return rewrite(
-            self.session, Target(self.key, member_key(name), self.watermark), plan, on_won
-        )
+        return rewrite(self.session, self._target(name), plan, on_won, guess)
+
+    def earlier_rewrite(
+        self, name: bytes, *, is_increment: bool = False
+    ) -> Steps[tuple[bytes | None, int] | None]:
+        """Return a member's value and version if an earlier attempt's `rewrite` has succeeded.
+
+        Otherwise none of them can succeed from now on. A retry must call this before `rewrite`.
+
+        A plain write erases the member's receipts, but also the effect of an earlier attempt. The
+        call therefore counts as having come just before a removal that was made during it, and an
+        increment also before an assignment.
+        """
+        if not (yield from has_rewritten(self.session, target := self._target(name))):
+            attempt = target.attempt
+            if attempt is None or not (attempt.has_lost_receipt or attempt.failed_at):
+                return None
+            (read,) = yield from self.run(self.reads([name], with_versions=True))
+            last = overwrite_during(attempt, read) if attempt.has_lost_receipt else None
+            is_erased = last is not None and (last.is_tombstone or is_increment)
+            is_late = attempt.yields_to(max(read.timestamp, self.header.cleared))
+            if not (is_erased or (is_late and not is_increment)):
+                return None
+        seen = yield from read_latest(self.session, target)
+        return target.value_in(seen), seen.version
+
+    def _target(self, name: bytes) -> Target:
+        attempt = self.session.terms.identified
+        return Target(self.key, member_key(name), self.watermark, attempt=attempt)
 
     def after_removal(self) -> Steps[None]:
         """Remove the key's expiry if its last member is gone, as a new key must not inherit it."""
@@ -399,7 +506,8 @@ class TypedKey:
     def _counting(self, names: Sequence[bytes], results: list[Any]) -> list[Member | None]:
         return [self.member_in(*pair) for pair in zip(names, results, strict=True)]
 
-    def _scan(self, span: Span, limit: int) -> ScanRequest:
+    def scan(self, span: Span, limit: int) -> ScanRequest:
+        """Return the request for the first page of a span. `page_in` interprets its result."""
         return member_scan(self.session, self.key, span.prefix)._replace(
             start=span.start and MEMBER_MARK + span.start,
             end=span.end and MEMBER_MARK + span.end,
@@ -407,7 +515,8 @@ class TypedKey:
             limit=limit,
         )
 
-    def _page(self, result: ScanResult) -> Page:
+    def page_in(self, result: ScanResult) -> Page:
+        """Return the members of a scan that count, and stamp later writes above them."""
         skip, watermark = len(MEMBER_MARK), self.watermark
         members = [
             Member(key[skip:], row.value, row.timestamp)

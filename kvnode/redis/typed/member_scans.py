@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from kvnode.core.constants import PAGE_KEYS
+from kvnode.core.constants import PAGE_KEYS, PAGE_KEYS_SMALL
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.arguments import INT64_MAX, integer, syntax_error
 from kvnode.redis.protocol.replies import CommandError
@@ -71,7 +71,8 @@ def scan_members(
         return b"0", []
     matcher, count = Matcher(pattern), min(count, PAGE_KEYS)
     wanted = 1 + (count if start else max(count, SMALL_KEY_MEMBERS))
-    page = yield from key.open_page(span, min(wanted, PAGE_KEYS))
+    # Most keys are small, and a small page takes one round trip instead of two.
+    page = yield from key.open_page(span, min(wanted, PAGE_KEYS if start else PAGE_KEYS_SMALL))
     page = yield from _extend(key, span, page, needed=2, wanted=wanted)
     while page.cursor and _position(page.members[-1]) == _position(page.members[0]):
         page = yield from _extend(key, span, page, needed=len(page.members) + 1, wanted=0)

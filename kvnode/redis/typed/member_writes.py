@@ -17,7 +17,7 @@ from kvnode.core.writes.put import Delete
 from kvnode.redis.procedures.steps import Steps, execute
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
-from kvnode.redis.typed.keys import MEMBERS_PER_STEP, TypedKey
+from kvnode.redis.typed.keys import MEMBERS_PER_STEP, Attempts, TypedKey
 from kvnode.redis.typed.shared_writes import write_shared
 from kvnode.runtime.clients.requests import Write
 
@@ -68,23 +68,30 @@ def write_members(
 
 
 def _write_members(
-    session: Session, name: bytes, key_type: KeyType, changes: Mapping[bytes, bytes | None]
+    session: Session,
+    name: bytes,
+    key_type: KeyType,
+    changes: Mapping[bytes, bytes | None],
+    attempts: Attempts,
 ) -> Steps[list[bool]]:
-    key, is_first = TypedKey(session, name, key_type, writes=True), True
+    new_key = partial(TypedKey, session, name, key_type, writes=True, attempts=attempts)
+    key, is_first = new_key(), True
     if len(changes) > MEMBERS_PER_STEP:
         for member, value in changes.items():
             key.require_storable(member, value or b"")
 
     def write(group: Sequence[bytes]) -> Steps[list[bool]]:
         nonlocal key, is_first
-        key, is_first = key if is_first else TypedKey(session, name, key_type, writes=True), False
+        key, is_first = key if is_first else new_key(), False
         found = yield from key.open(group)
         # A member that seems to need no change is written too, because a hint may hold another.
         yield from key.write({each: changes[each] for each in group})
-        return [each is not None for each in found]
+        return [*map(key.existed, group, found)]
 
     present = [each for group in (yield from in_groups(list(changes), write)) for each in group]
-    if any(present) and not any(value is not None for value in changes.values()):
+    # An earlier attempt may have removed the last member, and may retire the key at any time.
+    may_be_empty = any(present) or session.terms.is_retry
+    if may_be_empty and not any(value is not None for value in changes.values()):
         yield from key.after_removal()
     return present
 

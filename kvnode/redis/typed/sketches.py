@@ -4,7 +4,7 @@ A chunk is a member whose value is a sketch (kvnode.core.versions.types.sketch),
 It exists only once one of its registers has risen. An empty HyperLogLog has an empty first chunk.
 
 Invariants:
-- A chunk is written only if it is new or one of its registers rises.
+- A chunk is written only if it is new, one of its registers rises, or the command is a retry.
 - A write names the watermark that it has read, so it removes the registers from before a deletion.
 - A string in Redis's format becomes a typed key only after all its registers have been stored.
 """
@@ -106,7 +106,9 @@ def add(session: Session, name: bytes, chunks: Chunks, *, converts: bool = False
     for number, result in zip(numbers, results, strict=True):
         member = key.member_in(_name(number), result)
         old, exists = registers_in(member.value) if member else ZEROS, exists or bool(member)
-        if maximum(old, chunks.get(number, ZEROS)) != old:
+        new = chunks.get(number, ZEROS)
+        # An earlier attempt may have stored the registers on too few replicas.
+        if maximum(old, new) != old or (session.terms.is_retry and new != ZEROS):
             writes.append(_joining(key, number, chunks[number], layer_for(key, result)))
     if not writes and not exists:
         writes.append(_joining(key, 0, ZEROS, layer_for(key, results[0])))

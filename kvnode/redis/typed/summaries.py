@@ -74,7 +74,7 @@ class Inquiry:
         if (keyspace := topology.keyspace(session.keyspace)) is None:
             return None
         owners = replicas_of(topology, session.keyspace, self._key.key)
-        needed = quorums(topology, owners, session.scope(), keyspace.r)
+        needed = quorums(topology, owners, session.scope(), session.terms.r or keyspace.r)
         replicas = [
             each
             for each in needed[0].nodes
@@ -90,7 +90,8 @@ class Inquiry:
         return answer
 
     def _agreed(self, replicas: Sequence[int], needed: Sequence[Quorum]) -> Steps[Answer | None]:
-        key, (start, end, position) = self._key, self._question
+        key, (start, end, position, covers_values) = self._key, self._question
+        procedure = summary_of_values if covers_values else summary_answer
         arguments = [key.key_type.letter, b"%d" % key.watermark, start, end]
         arguments.append(b"" if position is None else b"%d" % position)
         supporters: dict[Answer, set[int]] = {}
@@ -102,7 +103,7 @@ class Inquiry:
             asked, replicas = replicas, []
             for node in asked:
                 reply: Any = yield from call_replica(
-                    key.session, node, key.key, summary_answer, arguments, _TIMEOUT_S
+                    key.session, node, key.key, procedure, arguments, _TIMEOUT_S
                 )
                 if reply is not None:
                     replicas.append(node)
@@ -134,8 +135,20 @@ def count_members(key: TypedKey, span: Span, question: Question = SIZE) -> Steps
 @home_procedure(reads=True)
 def summary_answer(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Reply]:
     """Return this replica's `Answer` as a list, or None."""
+    return _answer(session, key, arguments, covers_values=False)
+
+
+@home_procedure(reads=True)
+def summary_of_values(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Reply]:
+    """Do the same for a question that covers values. A release before 0.7.0 declines this."""
+    return _answer(session, key, arguments, covers_values=True)
+
+
+def _answer(
+    session: Session, key: bytes, arguments: list[bytes], *, covers_values: bool
+) -> Steps[Reply]:
     letter, watermark, start, end, position = arguments
-    question = Question(start, end, int(position) if position else None)
+    question = Question(start, end, int(position) if position else None, covers_values)
     answer = session.host.node.background.summaries.answer(
         _prefix(session, key, letter), int(watermark), PLACES[letter[0]], question
     )

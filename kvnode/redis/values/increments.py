@@ -5,17 +5,21 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final
 
-from kvnode.core.messages.events import ErrorCode, Failure, Outcome
+from kvnode.core.messages.events import ErrorCode, Failure, GetResult, Outcome
 from kvnode.core.requests.latches.table import EXCLUSIVE
+from kvnode.core.versions.types.counter import WriterTotal
 from kvnode.core.writes.increment import Increment
 from kvnode.redis.procedures.steps import Steps, error_of, execute
 from kvnode.redis.protocol.arguments import INT64_MAX, INT64_MIN, NOT_AN_INTEGER, integer
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
+from kvnode.redis.state.terms import Total
+from kvnode.redis.values.attempts import counter_in
 from kvnode.redis.values.latching import widen_latches
 from kvnode.redis.values.rewrites import Target
 from kvnode.runtime.clients.requests import Read, Write, WriteResult
 from kvproto.formats.expiry import NEVER
+from kvproto.formats.reasons import Reason
 from kvproto.formats.token import token
 from kvproto.policy.counter_writers import TOTAL_MAX
 
@@ -60,6 +64,32 @@ def _add_once(session: Session, target: Target, amount: int) -> Steps[int]:
         text = f"the counter has left the 64-bit range, and undoing that failed: {result.message}"
         raise CommandError(text, "UNCERTAIN")
     raise _OutOfRange(_OVERFLOW if was_in_range else _no_integer(target))
+
+
+def has_counted(read: GetResult, total: Total) -> bool:
+    """Return whether a counter that was read `with_versions` has a client's total already.
+
+    Raises:
+        CommandError: It lacks the client's previous total, as after a flush or a rollback. The new
+            one would add those increments again.
+    """
+    writer, number = int.from_bytes(total.write_id[:8]), int.from_bytes(total.write_id[8:])
+    known = counter_in(read).totals.of.get(writer, WriterTotal(0, 0))
+    if known.number != number - 1 and known != (number, total.amount):
+        text = "the field does not have this client's previous total; retry with a new writer id"
+        raise CommandError(text, reason=Reason.WRITER_EXPIRED)
+    return known.number == number
+
+
+def store_total(session: Session, target: Target, total: Total) -> Steps[int]:
+    """Store a client's running total in a field, and return the field's new value.
+
+    Raises:
+        CommandError: The write failed.
+    """
+    write = _increment(session, target, total.amount)._replace(write_id=total.write_id)
+    result: WriteResult = yield from execute(write)
+    return int(result.number)
 
 
 def require_room(number: int, amount: int) -> None:

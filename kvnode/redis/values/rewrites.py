@@ -8,6 +8,8 @@ Invariants:
 - A command's change is applied at most once, and to the value from which it was computed.
 - A write under a lease is reported as done only if a majority of the key's replicas stored it
   before the lease ended. The next holder therefore reads it.
+- The rounds of an attempt with a call id share one write id. A round that fails leaves no receipt,
+  so the id's only receipt says that the attempt has succeeded, or that a retry has barred it.
 - The write of a later lease has a later timestamp, so a delayed put cannot undo it.
 """
 
@@ -15,19 +17,23 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from typing import NamedTuple
 
 from kvnode.core.constants import WRITE_ID_BYTES
 from kvnode.core.messages.events import Failure
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.quorums import Quorum, are_met, majority, write_quorums
+from kvnode.core.ring.scopes import reads_see_all_writes
 from kvnode.core.ring.topology import Consistency, Keyspace, Resolve
 from kvnode.core.typed_keys import type_in
+from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.writes.increment import Increment
-from kvnode.redis.procedures.steps import Steps, execute, sleep
+from kvnode.redis.procedures.steps import Steps, execute, sleep, together, write_all
 from kvnode.redis.protocol.arguments import integer_or_none
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
+from kvnode.redis.state.terms import Attempt
 from kvnode.redis.values import leases
 from kvnode.redis.values.headers import retire_if_empty
 from kvnode.redis.values.latching import contended, longest_wait_ms, without_latches
@@ -36,11 +42,14 @@ from kvnode.runtime.clients.requests import ConditionalCall, Decision, WriteResu
 from kvnode.runtime.clock import now_us
 from kvproto.formats.conditional import Action, Condition, ConditionalRequest, Verdict
 from kvproto.formats.expiry import requested_expiry, stored_expiry
+from kvproto.formats.reasons import Reason
 from kvproto.formats.token import partition_of, token
 from kvproto.policy.counter_writers import TOTAL_MAX
 
 _FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 0.002, 0.1
 _READ = ConditionalRequest(Action.READ, is_raw=True)
+_NEVER_HOLDS = ConditionalRequest(Action.DELETE, Condition.VERSION, version=1, is_raw=True)
+_LOST_RECEIPT = "the member no longer records whether an earlier attempt has changed it"
 
 
 Plan = Callable[[bytes | None], Steps[Update | None]]
@@ -56,6 +65,12 @@ OnWon = Callable[[int], None]
 """Gets the timestamp of the version that Paxos has chosen."""
 
 
+class Guess(NamedTuple):
+    """The stored bytes that a plain read has just found. Paxos may not have chosen them."""
+
+    stored: bytes | None
+
+
 class Target(NamedTuple):
     """What a command rewrites: a key, or one member of a typed key."""
 
@@ -66,6 +81,8 @@ class Target(NamedTuple):
     """A member whose version is not above this counts as absent."""
     stamp: int | None = None
     """The command's timestamp, at which a member's count begins if it is new."""
+    attempt: Attempt | None = None
+    """Set if a retry must be able to find out whether the rewrite has succeeded."""
 
     @property
     def address(self) -> tuple[bytes, bytes]:
@@ -106,9 +123,13 @@ def holds(condition: Condition, stored: bytes | None) -> bool:
 
 
 def rewrite(
-    session: Session, target: Target, plan: Plan, on_won: OnWon | None = None
-) -> Steps[bool]:
+    session: Session, target: Target, plan: Plan, on_won: OnWon | None = None,
+    guess: Guess | None = None,
+) -> Steps[bool]:  # fmt: skip
     """Apply the update that `plan` computes from a key's latest value.
+
+    With a `guess`, the plan's requests run together with the read of that value. The plan's result
+    counts only if the guess was right.
 
     Returns:
         Whether `plan` asked for an update.
@@ -116,22 +137,55 @@ def rewrite(
     Raises:
         CommandError: `plan` raised it, the update failed, or its outcome is unknown.
     """
-    remembering = _remembering(plan)
-    return rewrite_record(session, target, lambda seen: remembering(target.value_in(seen)), on_won)
+    remembering, seen = _remembering(plan), None
+
+    def plan_ahead(stored: bytes | None) -> Steps[Decision | None]:
+        with suppress(CommandError):  # It is raised again if the guess was right.
+            yield from remembering(stored)
+        return None
+
+    def plan_record(seen: Decision) -> Steps[Update | None]:
+        return remembering(target.value_in(seen))
+
+    if guess is not None and _may_plan_ahead(session, target):
+        seen, _ = yield from together([read_latest(session, target), plan_ahead(guess.stored)])
+    return (yield from rewrite_record(session, target, plan_record, on_won, seen))
+
+
+def _may_plan_ahead(session: Session, target: Target) -> bool:
+    """Return whether `read_latest` should succeed, and find what a plain read has just found.
+
+    Otherwise a plan could often leave writes behind for an update that is never made.
+    """
+    node, terms = session.host.node, session.terms
+    topology = node.topology
+    keyspace = topology.keyspace(session.keyspace)
+    if keyspace is None or terms.r or terms.is_retry or session.caller.consistency:
+        return False
+    partition = partition_of(token(keyspace.name, target.key), topology.partition_bits)
+    replicas = topology.current_replicas(partition, keyspace.n)
+    is_healthy = all(map(node.coordinator.is_healthy, replicas))
+    return is_healthy and reads_see_all_writes(topology, keyspace)
 
 
 def rewrite_record(
-    session: Session, target: Target, plan: RecordPlan, on_won: OnWon | None = None
-) -> Steps[bool]:
-    """Do what `rewrite` does, with a plan that also sees the key's version and expiry."""
+    session: Session, target: Target, plan: RecordPlan, on_won: OnWon | None = None,
+    seen: Decision | None = None,
+) -> Steps[bool]:  # fmt: skip
+    """Do what `rewrite` does, with a plan that also sees the key's version and expiry.
+
+    `seen` is the result of `read_latest`, if the caller has it already.
+    """
     deadline_us = now_us() + 1_000 * longest_wait_ms(session)
-    seen, backoff_s = None, _FIRST_BACKOFF_S
+    backoff_s = _FIRST_BACKOFF_S
     while now_us() < deadline_us:
         seen = seen or (yield from read_latest(session, target))
         if (update := (yield from plan(seen))) is None:
             return False
         if _changes_nothing(seen, update) and not _needs_tombstone(session, target, seen):
             return True
+        if target.attempt is not None and target.attempt.has_lost_receipt:
+            raise CommandError(_LOST_RECEIPT, "UNCERTAIN", reason=Reason.RECEIPT_LOST)
         if seen.verdict is not Verdict.UNSUITABLE:
             seen = yield from _compare_and_set(session, target, seen, update)
             if seen.verdict is Verdict.WON:
@@ -151,14 +205,43 @@ def rewrite_record(
     raise contended()
 
 
+def has_rewritten(session: Session, target: Target) -> Steps[bool]:
+    """Return whether an earlier attempt's rewrite has succeeded, and bar those that have not.
+
+    Raises:
+        CommandError: A request failed.
+    """
+    if (attempt := target.attempt) is None:
+        return False
+    key, collection = target.address
+    probes = [
+        ConditionalCall(
+            session.keyspace, key, _NEVER_HOLDS, collection, _round_id(attempt, x), attempt.began
+        )
+        for x in range(attempt.number)
+    ]
+    verdicts = {each.verdict for each in (yield from write_all(probes))}
+    attempt.has_lost_receipt = bool(verdicts - {Verdict.WON, Verdict.FAILED})
+    return Verdict.WON in verdicts
+
+
+def _round_id(attempt: Attempt, number: int) -> bytes:
+    return attempt.call_id + number.to_bytes(WRITE_ID_BYTES - len(attempt.call_id))
+
+
 def _remembering(plan: Plan) -> Plan:
     """Return a plan that runs again only for another value, because a run may write parts."""
-    last: tuple[bytes | None, Update | None] | None = None
+    last: tuple[bytes | None, Update | CommandError | None] | None = None
 
     def remembering(stored: bytes | None) -> Steps[Update | None]:
         nonlocal last
         if last is None or last[0] != stored:
-            last = stored, (yield from plan(stored))
+            try:
+                last = stored, (yield from plan(stored))
+            except CommandError as error:
+                last = stored, error
+        if isinstance(last[1], CommandError):
+            raise last[1]
         return last[1]
 
     return remembering
@@ -191,7 +274,27 @@ def _try(
     session: Session, target: Target, update: Update, condition: Condition, version: int = 0
 ) -> Steps[Decision]:
     request = _request(update)._replace(condition=condition, version=version)
-    return _call(session, target, request, update.generation)
+    if target.attempt is None:
+        return _call(session, target, request, update.generation)
+    return _call_with_id(session, target, target.attempt, request, update.generation)
+
+
+def _call_with_id(
+    session: Session, target: Target, attempt: Attempt, request: ConditionalRequest, generation: int
+) -> Steps[Decision]:
+    """Make one round of an attempt. If its outcome is unknown, the client's retry finds it out."""
+    host, (key, collection) = session.host, target.address
+    call = ConditionalCall(
+        session.keyspace, key, request._replace(is_first=True), collection,
+        _round_id(attempt, attempt.number), max(host.clock.tick(host.wall_ms()), attempt.began),
+        generation,
+    )  # fmt: skip
+    seen: Decision = yield from execute(call)
+    if seen.verdict is Verdict.FAILED:
+        raise CommandError("a retry has replaced this attempt", "TRYAGAIN")
+    if seen.verdict is Verdict.FORGOTTEN:  # The next round reads again, and has a later timestamp.
+        host.clock.observe(Timestamp(seen.version), host.wall_ms())
+    return seen
 
 
 def _request(update: Update) -> ConditionalRequest:

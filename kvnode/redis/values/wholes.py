@@ -30,18 +30,19 @@ from kvnode.runtime.clients.requests import (
 )
 from kvnode.runtime.clock import now_us
 from kvproto.formats.conditional import Action
+from kvproto.formats.reasons import Reason
 
 T = TypeVar("T")
 
 
-def new_moment(host: Host, *, stops_time: bool = True) -> Moment:
+def new_moment(host: Host, *, stops_time: bool = True, accepts_loss: bool = False) -> Moment:
     """Return the moment of a whole that begins now, and has not been refused for lack of space.
 
     A node of an earlier release does not report that it is full, so nothing can be admitted then.
     """
     node = host.node
     older = node.peer_levels.lacking(FeatureLevel.WHOLE_COMMANDS, node.replica.topology.members)
-    return Moment(host.wall_ms() if stops_time else 0, not older)
+    return Moment(host.wall_ms() if stops_time else 0, not older, accepts_loss)
 
 
 def as_whole(
@@ -79,8 +80,11 @@ def as_whole(
             resume, value = steps.send, (yield step)
             if requests:
                 whole.must_finish = whole.must_finish or _may_have_written(requests, value)
-                if whole.must_finish and Failure in map(type, value):
-                    value = yield from _outlast_overload(host, step, requests, value)
+                if (whole.must_finish or moment.accepts_loss) and Failure in map(type, value):
+                    if moment.accepts_loss:
+                        value = yield from _pass_over_loss(step, requests, value)
+                    if whole.must_finish:
+                        value = yield from _outlast_overload(host, step, requests, value)
         except GeneratorExit:
             steps.close()
             raise
@@ -132,7 +136,7 @@ def _outlast_overload(
     host: Host, step: Step, requests: list[Request], responses: list[Response]
 ) -> Steps[list[Response]]:
     """Repeat the requests that were refused with a delay for a retry, and return all responses."""
-    responses, end_us = [*responses], now_us() + 1_000 * host.limits.timeout_ms
+    end_us = now_us() + 1_000 * host.limits.timeout_ms
     while True:
         delays_ms = {
             place: each.retry_after_ms
@@ -142,12 +146,31 @@ def _outlast_overload(
         if not delays_ms or (left_us := end_us - now_us()) <= 0:
             return responses
         yield from sleep(min(max(delays_ms.values()) / 1e3, left_us / 1e6))
-        again = [requests[place] for place in delays_ms]
-        repeated = (
-            yield step._replace(requests=again) if isinstance(step, AsNode | Traced) else again
-        )
-        for place, response in zip(delays_ms, repeated, strict=True):
-            responses[place] = response
+        responses = yield from _repeat(step, {at: requests[at] for at in delays_ms}, responses)
+
+
+def _pass_over_loss(
+    step: Step, requests: list[Request], responses: list[Response]
+) -> Steps[list[Response]]:
+    """Repeat the reads that have met a lost range, this time taking what is left for all."""
+    again: dict[int, Request] = {
+        place: request._replace(accepts_loss=True)
+        for place, (request, response) in enumerate(zip(requests, responses, strict=True))
+        if isinstance(request, Read | ScanRequest)
+        and type(response) is Failure
+        and response.reason is Reason.DATA_LOST
+    }
+    return (yield from _repeat(step, again, responses)) if again else responses
+
+
+def _repeat(
+    step: Step, by_place: dict[int, Request], responses: list[Response]
+) -> Steps[list[Response]]:
+    """Send some requests of a step again, and return the responses with theirs replaced."""
+    again = [*by_place.values()]
+    repeated = yield step._replace(requests=again) if isinstance(step, AsNode | Traced) else again
+    replaced = dict(zip(by_place, repeated, strict=True))
+    return [replaced.get(place, response) for place, response in enumerate(responses)]
 
 
 def _cover_late_members(host: Host, keyspace: str, key: bytes, moment: Moment) -> Steps[None]:

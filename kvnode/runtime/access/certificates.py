@@ -78,8 +78,6 @@ class Certificates:
         """
         self._announced: _Loaded | None = None
         self._alarmed_at: dict[str, float] = {}
-        self.alarms = 0
-        """The number of alarms logged."""
         self.as_client = TLS(*self._files)
         """The credentials for connections that the node opens."""
         self.as_client.context = lambda: self._current().client
@@ -202,7 +200,6 @@ class Certificates:
             )
 
     def _alarm(self, text: str) -> None:
-        self.alarms += 1
         log.error("alarm %s", text)
 
 

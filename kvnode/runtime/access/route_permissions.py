@@ -51,6 +51,9 @@ METHODS: Final[dict[str, Requirement]] = {
     _CLUSTER + "ListUsers": Requirement.ADMIN,
     _CLUSTER + "StartRepair": Requirement.ADMIN,
     _CLUSTER + "CancelRepair": Requirement.ADMIN,
+    _CLUSTER + "StartCompaction": Requirement.ADMIN,
+    _CLUSTER + "GetCompaction": Requirement.KNOWN,
+    _CLUSTER + "AcceptLoss": Requirement.ADMIN,
     "/kvnode.v1.Page/GetWork": Requirement.NODE,
     _PEER + "Link": Requirement.NODE,
     _PEER + "Bulk": Requirement.NODE,
@@ -60,7 +63,12 @@ METHODS: Final[dict[str, Requirement]] = {
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo": Requirement.KNOWN,
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": Requirement.KNOWN,
 }
-AUDITED: Final = {_CLUSTER + "StartRepair": "repair", _CLUSTER + "CancelRepair": "repair"}
+AUDITED: Final = {
+    _CLUSTER + "StartRepair": "repair",
+    _CLUSTER + "CancelRepair": "repair",
+    _CLUSTER + "StartCompaction": "compact",
+    _CLUSTER + "AcceptLoss": "accept_loss",
+}
 """The audit action to log when one of these methods is denied before its handler runs."""
 HTTP_ROUTES: Final[dict[str, Requirement]] = {
     "/live": Requirement.ANYONE,
@@ -68,6 +76,7 @@ HTTP_ROUTES: Final[dict[str, Requirement]] = {
     "/healthz": Requirement.ANYONE,
     "/ready": Requirement.ANYONE,
     "/readyz": Requirement.ANYONE,
+    "/available": Requirement.ANYONE,
     "/metrics": Requirement.KNOWN,
     "/": Requirement.KNOWN,
     "/page.css": Requirement.KNOWN,

@@ -3,6 +3,8 @@
 Invariants:
 - The caller learns the result of a change by its deadline at the latest.
 - A change that was reported as impossible is never applied.
+- A change is not proposed after its `until_ms`, so a request that its caller has given up cannot
+  follow the caller's later changes.
 
 kvnode.core.ring.changes defines the changes, and the members agree on them in
 kvnode.core.membership.paxos.
@@ -13,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import grpc
 
@@ -34,7 +36,7 @@ from kvnode.runtime.admin.joining_nodes import JoiningNode, NotRunning, meet
 from kvnode.runtime.admin.users import UserCalls, is_own_password, require_right
 from kvnode.runtime.clients.codec import STATUSES
 from kvnode.runtime.clients.validation import InvalidOperation
-from kvnode.runtime.clock import now_us
+from kvnode.runtime.clock import machine_ms, now_us
 from kvnode.runtime.grpc_wire import UnaryMethod, abort_call, parsed
 from kvnode.storage.tuning import Tuning
 from kvproto import kv_pb2
@@ -53,6 +55,13 @@ _CODES = {
     ProposalResult.UNAVAILABLE: grpc.StatusCode.UNAVAILABLE,
     ProposalResult.UNCERTAIN: grpc.StatusCode.DEADLINE_EXCEEDED,
 }
+
+
+class _Validity(NamedTuple):
+    """The limits within which a request may be proposed, as in `ChangeTopologyRequest`."""
+
+    until_ms: int
+    absent_in: int
 
 
 class ChangeCalls:
@@ -92,6 +101,8 @@ class ChangeCalls:
             # may have removed the caller's permission.
             if made.id == request.id:
                 return kv_pb2.ChangeTopologyResponse(epoch=made.epoch).SerializeToString()
+        validity = _Validity(request.until_ms, request.absent_in_epoch or self._node.topology.epoch)
+        request.until_ms = request.absent_in_epoch = 0  # They are no part of the audit entry.
         if not is_own_password(request.changes):
             await self._require_right("change", request, context)
         if why := self._why_isolated():
@@ -100,17 +111,23 @@ class ChangeCalls:
             text = f"a change needs an id of {_ID_BYTES} bytes"
             await abort_call(context, grpc.StatusCode.INVALID_ARGUMENT, text)
         changes, _ = await self._read(request, context, is_plan=False)
-        outcome = await self._execute(request, changes, context)
+        outcome = await self._execute(request, changes, validity, context)
         note("change", outcome.why or f"made, epoch {outcome.epoch}", request)
         if outcome.result is not ProposalResult.MADE:
             await abort_call(context, _CODES[outcome.result], outcome.why, outcome.reason)
         return kv_pb2.ChangeTopologyResponse(epoch=outcome.epoch).SerializeToString()
 
     async def _execute(
-        self, request: kv_pb2.ChangeTopologyRequest, changes: tuple[Change, ...], context: Context
+        self,
+        request: kv_pb2.ChangeTopologyRequest,
+        changes: tuple[Change, ...],
+        validity: _Validity,
+        context: Context,
     ) -> ProposalOutcome:
         left_s = context.time_remaining()
         left_s = _USUAL_S if left_s is None else max(0.0, left_s - _SPARE_S)
+        if validity.until_ms:
+            left_s = min(left_s, (validity.until_ms - machine_ms()) / 1_000)
         pending: asyncio.Future[ProposalOutcome] = asyncio.get_running_loop().create_future()
 
         def done(outcome: ProposalOutcome) -> None:
@@ -119,6 +136,7 @@ class ChangeCalls:
 
         ends_at = Instant(now_us() + int(1e6 * left_s))
         proposal = Proposal(request.id, changes, ends_at, done, request.epoch)
+        proposal.absent_in = validity.absent_in
         self._node.propose(proposal)
         self._wake()
         try:

@@ -49,6 +49,8 @@ class Diagnosis(Collector):
     def ailments(self) -> Iterator[Ailment]:
         """Yield the node's current ailments."""
         symptoms = self._symptoms
+        if losses := self._node.replica.proofs.lost.losses():
+            yield Ailment(kind=ailments.LOST_DATA, text=f"may lack {ailments.lost_keys(losses)}")
         if self._engine.is_full:
             store = "memory store" if self._node.limits.memory_store_bytes else "disk"
             yield Ailment(kind=ailments.FULL_DISK, text=f"has a full {store}, and refuses puts")

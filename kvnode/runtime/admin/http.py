@@ -1,4 +1,4 @@
-"""The routes of a node's HTTP port: the web UI, `/metrics` for Prometheus, `/live` and `/ready`.
+"""The routes of a node's HTTP port: the web UI, `/metrics` for Prometheus, and the probes.
 
 The port opens before the store does, so that a supervisor does not kill a node that is rebuilding
 its store. Handlers run in the port's own thread (kvnode.runtime.admin.http_port) and never block
@@ -65,10 +65,11 @@ _GUARDS = [
     ("Cache-Control", "no-store"),
 ]
 _UNKNOWN = """not found; the available paths are:
-  /         the web UI
-  /metrics  Prometheus metrics
-  /live     200 while the process is responsive, also during startup (/livez, /healthz)
-  /ready    200 while the node serves and has caught up, else 503 with the reason (/readyz)
+  /           the web UI
+  /metrics    Prometheus metrics
+  /live       200 while the process is responsive, also during startup (/livez, /healthz)
+  /ready      200 while the node serves and has caught up, else 503 with the reason (/readyz)
+  /available  200 while the node serves and reaches its quorums, for load balancers
 """
 
 _UNAVAILABLE = HTTPStatus.SERVICE_UNAVAILABLE
@@ -121,6 +122,7 @@ class HttpServer(Collector):
         self.routes: dict[str, Handler] = {
             **dict.fromkeys(_LIVE, self._live),
             **dict.fromkeys(_READY, self._ready),
+            "/available": self._available,
             "/metrics": self._scrape,
             "/cluster.json": self._cluster,
             "/keys.json": self._keys,
@@ -141,6 +143,8 @@ class HttpServer(Collector):
         yield GaugeMetricFamily("kvnode_up", "1 while the node accepts requests.", value=up)
         ready = float(not self.readiness.why_not_ready)
         yield GaugeMetricFamily("kvnode_ready", "1 while /ready returns 200.", value=ready)
+        available = float(not self.readiness.why_unavailable)
+        yield GaugeMetricFamily("kvnode_available", "1 while /available returns 200.", available)
         for kind, name, text, value in self.metrics():
             family = CounterMetricFamily if kind == "counter" else GaugeMetricFamily
             yield family(f"kvnode_{name}", text, value=value)
@@ -176,6 +180,9 @@ class HttpServer(Collector):
         if why := self.readiness.why_not:
             return _probe(why, [(PROGRESS_HEADER, str(self.readiness.progress))])
         return _probe(self.readiness.why_rejoining, [(SERVING_HEADER, "true")])
+
+    async def _available(self, _: Request) -> Response:
+        return _probe(self.readiness.why_unavailable)
 
     async def _cluster(self, request: Request) -> Response:
         if _is_dns_rebinding(request):

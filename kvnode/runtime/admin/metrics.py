@@ -14,6 +14,7 @@ from prometheus_client.registry import Collector
 
 from kvnode.core.node import Node
 from kvnode.core.requests.conditional.proposer import ProposerStats
+from kvnode.runtime.admin.compactions import reclaimable_bytes
 from kvnode.runtime.admin.convergence import Metric
 from kvnode.runtime.clients.feeds import FeedService
 from kvnode.runtime.clients.latencies import BOUNDS_US, Latencies
@@ -113,6 +114,8 @@ def node_metrics(
     )
     yield "gauge", "records", "Records stored on this node.", node.replica.trees.census.records
     yield "gauge", "store_bytes", "Bytes of the store, on disk or in memory.", engine.size_bytes()
+    text = "Estimated bytes of deleted and overwritten data that a compaction would free."
+    yield "gauge", "store_reclaimable_bytes", text, reclaimable_bytes(engine)
     yield (
         "gauge",
         "disk_free_bytes",

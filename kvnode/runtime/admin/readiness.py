@@ -3,8 +3,9 @@
     starting --open--> up <--a reason appears or clears--> refusing
          any of them --stop--> stopping
 
-A node is *ready* if it is up and has also rejoined the cluster (kvnode.core.jobs.rejoin.progress),
-so that the next node may be stopped.
+A node is *ready* if it is up and has also rejoined the cluster (kvnode.core.jobs.rejoin.progress).
+It is *available* if it is up and reaches its quorums (kvnode.runtime.admin.quorum_reach). Neither
+shows that another node may be stopped, which depends on the whole cluster (`status --can-stop`).
 
 The HTTP probes, the gRPC health service, the metrics and the node's status all read this state, so
 they never contradict each other. A component that can keep the node from serving registers a check
@@ -34,6 +35,8 @@ class Readiness:
         """A number that grows while the startup refills the node's data."""
         self.why_rejoining = ""
         """What the node lacks although it accepts requests, or "" once it has rejoined."""
+        self.why_cut_off = ""
+        """Why the node reaches too few quorums, or "" if it reaches enough."""
         self.is_live: Callable[[], bool] = lambda: True
         """Returns False if the process is stuck and only a restart helps.
 
@@ -70,6 +73,11 @@ class Readiness:
     def why_not_ready(self) -> str:
         """The reason why the node is not ready, or "" if it is."""
         return self.why_not or self.why_rejoining
+
+    @property
+    def why_unavailable(self) -> str:
+        """The reason why a load balancer should avoid the node, or "" if there is none."""
+        return self.why_not or self.why_cut_off
 
     @property
     def state(self) -> str:

@@ -13,14 +13,17 @@ import grpc
 import kvnode
 from kvnode.core.messages.events import NodeNumber
 from kvnode.core.node import Node
+from kvnode.runtime.access.audit import note
 from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.admin.changes import ChangeCalls
+from kvnode.runtime.admin.compactions import CompactionCalls, reclaimable_bytes
 from kvnode.runtime.admin.conflicts import Conflicts
 from kvnode.runtime.admin.convergence import ConvergenceCalls, Metric
 from kvnode.runtime.admin.failed_jobs import failed_jobs
 from kvnode.runtime.admin.keyspace_usage import limited_keyspaces
 from kvnode.runtime.admin.readiness import Readiness
 from kvnode.runtime.admin.repairs import RepairCalls
+from kvnode.runtime.admin.scrubbing import scrub_status
 from kvnode.runtime.clients.validation import Validator
 from kvnode.runtime.clock import machine_ms
 from kvnode.runtime.grpc_wire import handlers, parsed
@@ -58,6 +61,7 @@ class ClusterService:
         self._local = local
         self._engine = engine
         self._readiness = readiness
+        self._wake = pump.wake
         self.conflicts = Conflicts(node, validator, engine, pump.submit)
         self._hints = ConvergenceCalls(node, validator, node_id=local.id)
         self._repairs = RepairCalls(
@@ -69,6 +73,7 @@ class ClusterService:
             wake=pump.wake,
             why_blocked=lambda: pump.why_blocked,
         )
+        self._compactions = CompactionCalls(engine, node_id=local.id)
         self._changes = ChangeCalls(
             node, why_isolated=lambda: local.installer.why_isolated, wake=pump.wake, gate=gate
         )
@@ -81,10 +86,12 @@ class ClusterService:
             unary={
                 "GetTopology": self._get_topology,
                 "GetStatus": self._get_status,
+                "AcceptLoss": self._accept_loss,
                 "ListConflicts": self.conflicts.answer,
                 "RestoreConflicts": self.conflicts.restore,
                 **self._hints.unary(),
                 **self._repairs.unary(),
+                **self._compactions.unary(),
                 **self._changes.unary(),
             },
         )
@@ -116,6 +123,7 @@ class ClusterService:
             version=kvnode.__version__,
             records=self._node.replica.trees.census.records,
             bytes=self._engine.size_bytes(),
+            reclaimable_bytes=reclaimable_bytes(self._engine),
             free_bytes=self._node.rebalancer.disk_usage().free_bytes,
             reserve_bytes=self._engine.reserve_bytes,
             open_conflicts=self._node.replica.conflicts.reported_open,
@@ -139,6 +147,11 @@ class ClusterService:
             keyspaces=limited_keyspaces(self._node),
             configured=self._configured,
             ailments=self._ailments(),
+            scrub=scrub_status(self._node.background.scrub),
+            losses=[
+                kv_pb2.Loss(keyspace=name, partitions=partitions)
+                for name, partitions in self._node.replica.proofs.lost.losses().items()
+            ],
         )
         status.MergeFrom(self._region_status())
         return status
@@ -162,4 +175,11 @@ class ClusterService:
 
     async def _get_status(self, data: bytes, context: Context) -> bytes:
         await parsed(kv_pb2.GetStatusRequest, data, context)
+        return self.status().SerializeToString()
+
+    async def _accept_loss(self, data: bytes, context: Context) -> bytes:
+        request = await parsed(kv_pb2.AcceptLossRequest, data, context)
+        self._node.replica.proofs.lost.accept(request.keyspaces)
+        self._wake()  # The next turn stores the change.
+        note("accept_loss", "done", request)
         return self.status().SerializeToString()

@@ -9,6 +9,9 @@ admission control as those of a frame. Scans are limited by the core's scan coor
 Invariants:
 - Every request gets exactly one result. A failure is a result, not an exception.
 - A write is reported as not applied only if none of its attempts can have been applied.
+- No write is submitted with a timestamp after its `until`.
+- A write is not restamped after a suspension of the process, because the newer version may be its
+  own caller's next write.
 - A request that fails is not retried. Its caller decides whether to try another node. The
   exceptions are a conditional call with an uncertain outcome
   (kvnode.runtime.clients.conditional_calls), and a read or write that waits for suspected nodes
@@ -64,14 +67,17 @@ from kvnode.runtime.clients.requests import (
 )
 from kvnode.runtime.clients.rights.permits import scan_for_caller
 from kvnode.runtime.clients.scans import scan_result
-from kvnode.runtime.clients.validation import InvalidOperation, Validator, has_expiry
+from kvnode.runtime.clients.validation import InvalidOperation, Validator, has_expiry, rejection
 from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.tracing import Tracing
 from kvproto.formats.conditional import Action
 from kvproto.formats.expiry import NEVER
+from kvproto.formats.reasons import Reason
 from kvproto.formats.timestamps import ms_of_hlc, should_restamp
 from kvproto.policy.counter_writers import TOTAL_MAX, is_total
 
+EXPIRED = "the time that the client allowed for this attempt has passed"
+SUSPENDED = "this node was suspended during the request"
 OnResponse = Callable[[int, Response], None]
 """Receives the position of a request in its batch, and the request's result."""
 
@@ -80,8 +86,15 @@ class Executor:
     """Runs reads, writes and scans with this node as their coordinator."""
 
     def __init__(
-        self, host: BatchHost, validator: Validator, clock: HybridClock, tracing: Tracing
+        self,
+        host: BatchHost,
+        validator: Validator,
+        clock: HybridClock,
+        tracing: Tracing,
+        count_pauses: Callable[[], int] = lambda: 0,
     ) -> None:
+        self.count_pauses = count_pauses
+        """Returns how often the process has been suspended."""
         self.fail = host.fail
         self.validator = validator
         self.clock = clock
@@ -161,7 +174,7 @@ class Executor:
                 on_response(position, op)
             elif type(op) is not ClientWrite:
                 plain.append(op)
-            elif type(op.operation) is Increment:
+            elif type(op.operation) is Increment and not _has_write_id(requests[position]):
                 increments.append(op)
             else:
                 plain.append(op)
@@ -215,11 +228,16 @@ class _Preparer:
 
     def _read(self, op_id: int, request: Read) -> ClientGet:
         keyspace, scope = self._target(request, request.r)
-        return self._validator.build_get(
+        get = self._validator.build_get(
             op_id, keyspace, request.key, request.collection, request.r, self._deadline_us,
             request.context, b"", request.explain, 0, scope, request.with_header,
             request.moment.at_ms, request.is_use,
         )  # fmt: skip
+        if request.with_versions or request.accepts_loss:
+            return get._replace(
+                with_versions=request.with_versions, accepts_loss=request.accepts_loss
+            )
+        return get
 
     def _write(self, op_id: int, request: Write) -> ClientWrite:
         validator, operation, now_ms = self._validator, request.operation, self._now_ms
@@ -239,6 +257,8 @@ class _Preparer:
             operation.expires_ms = min(start_ms + ttl_ms, NEVER)  # type: ignore[misc]
         write_id = os.urandom(WRITE_ID_BYTES) if request.write_id is None else request.write_id
         timestamp = self._clock.tick(now_ms) if request.timestamp is None else request.timestamp
+        if 0 < request.until < timestamp:
+            raise InvalidOperation(EXPIRED, ErrorCode.TIMEOUT, Reason.ATTEMPT_EXPIRED)
         if type(request.key) is MemberKey and type(operation) in (Put, Join):
             validator.require_timely(request.began_ms or ms_of_hlc(timestamp), now_ms)
         return validator.build_write(
@@ -252,8 +272,8 @@ class Execution:
     """A batch of requests that the executor has started."""
 
     __slots__ = (
-        "_executor", "_on_response", "_ops", "_requests", "_restamped", "caller", "is_cancelled",
-        "running",
+        "_executor", "_on_response", "_ops", "_pauses", "_requests", "_restamped", "caller",
+        "is_cancelled", "running",
     )  # fmt: skip
 
     def __init__(
@@ -267,6 +287,7 @@ class Execution:
         self._executor, self._requests, self._ops = executor, requests, ops
         self._on_response = on_response
         self._restamped: set[int] = set()
+        self._pauses = executor.count_pauses()
         self.caller = caller
         self.is_cancelled = False
         self.running: list[PendingBatch | asyncio.Task[Any]] = []
@@ -294,7 +315,10 @@ class Execution:
             elif type(call := self._requests[position]) is ConditionalCall:
                 self._on_first_attempt(position, call, decision_in(result))
             elif type(result) is PutResult and result.newer and self._restamps(position, result):
-                repeats.append(self._restamp(position, result))
+                if isinstance(repeat := self._restamp(position, result), Failure):
+                    self._on_response(position, self._response(position, repeat))
+                else:
+                    repeats.append(repeat)
             else:
                 self._on_response(position, self._response(position, result))
         if repeats and not self.is_cancelled:
@@ -349,13 +373,20 @@ class Execution:
             result.newer, is_explicit=request.operation.is_explicit, is_first_attempt=is_first
         )
 
-    def _restamp(self, position: int, result: PutResult) -> ClientWrite:
+    def _restamp(self, position: int, result: PutResult) -> ClientWrite | Failure:
         write, clock, now_ms = self._ops[position], self._executor.clock, wall_ms()
-        assert isinstance(write, ClientWrite)
+        request = self._requests[position]
+        assert isinstance(write, ClientWrite) and isinstance(request, Write)
         clock.observe(Timestamp(result.newer), now_ms)
         write = write._replace(write_id=os.urandom(WRITE_ID_BYTES), timestamp=clock.tick(now_ms))
         self._ops[position] = write
         self._restamped.add(position)
+        if self._executor.count_pauses() != self._pauses:
+            return rejection(write, ErrorCode.TIMEOUT, SUSPENDED)
+        if 0 < request.until < write.timestamp:
+            return rejection(write, ErrorCode.TIMEOUT, EXPIRED)._replace(
+                reason=Reason.ATTEMPT_EXPIRED
+            )
         return write
 
 
@@ -372,8 +403,12 @@ def _as_write(call: ConditionalCall) -> Write:
     return Write(
         call.keyspace, call.key, first_attempt(call), call.collection,
         write_id=call.write_id, timestamp=call.timestamp, generation=call.generation,
-        consistency=call.consistency, region=call.region, moment=call.moment,
+        consistency=call.consistency, region=call.region, until=call.until, moment=call.moment,
     )  # fmt: skip
+
+
+def _has_write_id(request: Request) -> bool:
+    return isinstance(request, Write) and request.write_id is not None
 
 
 def _copy(operation: Operation) -> Operation:

@@ -171,6 +171,7 @@ class FeedService:
             limit=min(request.limit or PAGE_CHANGES, PAGE_CHANGES),
             wait_us=wait_us,
             region=scope.regions[0] if scope else "",
+            is_region_named=bool(request.region),
         )
 
 

@@ -88,7 +88,7 @@ class MissingKeys:
             )
         self._request, self._options = request, request.missing
         self._execute, self._max_skew_ms = execute, max_skew_ms
-        self._quorum: dict[str, Any] = {"is_use": False}
+        self._quorum: dict[str, Any] = {"is_use": False, "accepts_loss": True}
         if not topology.is_multi_region:
             self._quorum["r"] = complete_r(topology, keyspace)
         elif not reads_see_all_writes(topology, keyspace):
@@ -137,7 +137,7 @@ class MissingKeys:
         plans = []
         for record, result in zip(records, found, strict=False):
             if type(record.key) is MemberKey:
-                plans.append(self._member(record, result, headers[record.collection]))
+                plans.append(await self._member(record, result, headers[record.collection]))
             elif record.saved.header is not None:
                 plans.append(await self._typed_key(record, record.saved.header, result))
             else:
@@ -202,13 +202,19 @@ class MissingKeys:
             header = missing.opened(header, saved, now_ms, self._max_skew_ms)
         return [*writes, self._write(record, Join.of(COUNTER, CounterState(header=header)))]
 
-    def _member(self, record: _Record, found: GetResult, header: Header) -> list[Write]:
+    async def _member(self, record: _Record, found: GetResult, header: Header) -> list[Write]:
         now_ms = wall_ms()
         live = [each for each in record.saved.versions if each.is_live(now_ms)]
         key_type = type_of_member(record.key) or KeyType.SORTED_SET  # The index has no type.
-        if not (live and missing.is_open(header, now_ms) and key_type == header.key_type):
+        if not (live and key_type == header.key_type):
             return []
         watermark = header.watermark(now_ms)
+        if not missing.is_open(header, now_ms):
+            # A key that has other members only gets back those that disk damage has destroyed.
+            is_current = header.type_at(now_ms) and live[-1].timestamp > watermark
+            is_bounds = record.key == MEMBER_MARK + SCORE_BOUNDS
+            if is_bounds or not is_current or found.timestamp or not await self._is_lost(record):
+                return []
         above = max(header.retired, found.timestamp)
         stamp = max(above + 1, missing.backdated(0, now_ms, self._max_skew_ms))
         if key_type is KeyType.HYPERLOGLOG:
@@ -219,6 +225,13 @@ class MissingKeys:
             return []
         # The tombstones of a concurrent sweep are stamped at the watermark.
         return [self._fill(record, live[-1], found, stamp, floor=watermark)]
+
+    async def _is_lost(self, record: _Record) -> bool:
+        read = self._read(record.key, record.collection)._replace(accepts_loss=False)
+        (result,) = await self._execute([read])
+        if isinstance(result, Failure) and result.code != ErrorCode.CORRUPT_DATA:
+            raise InvalidOperation(result.message, result.code)
+        return isinstance(result, Failure)
 
     def _fill(
         self, record: _Record, version: SavedVersion, found: GetResult, stamp: int, floor: int = 0

@@ -290,7 +290,7 @@ def encode_forwards(
     if any(scopes := [write.scope for write in writes]):
         message.region.extend([scope.region if scope else "" for scope in scopes])
         columns.consistency.extend([scope.level or "" if scope else "" for scope in scopes])
-    times, admitted = zip(*[write.moment for write in writes], strict=True)
+    times, admitted, _ = zip(*[write.moment for write in writes], strict=True)
     if any(times) or any(admitted):
         message.at_ms.extend(times)
         message.admitted.extend(admitted)

@@ -36,6 +36,10 @@ class Read(NamedTuple):
     region: str = ""
     is_use: bool = True
     """Whether the read counts for the order of eviction."""
+    with_versions: bool = False
+    """Whether to return the stored versions in `detail`. An absent key may have no `detail`."""
+    accepts_loss: bool = False
+    """Whether a key that may have been lost counts as absent (kvnode.core.replica.lost_ranges)."""
     moment: Moment = PRESENT
     """It is the last field of each kind of request that has it."""
 
@@ -47,6 +51,7 @@ class Write(NamedTuple):
     key: bytes
     operation: Operation
     """The value of an `Increment` is the amount to add, because the node keeps the writer's total.
+    A caller that sets `write_id` is a writer itself, and passes its total.
 
     An `expires_ms` of 0 means the keyspace's default TTL, and kvproto.formats.expiry.NEVER means no
     expiry.
@@ -61,7 +66,7 @@ class Write(NamedTuple):
     timestamp: int | None = None
     """A caller that sets both the write id and the timestamp can safely retry on any node.
 
-    Increments ignore the write id. Combined increments have the latest of their timestamps.
+    Combined increments have the latest of their timestamps.
     """
     generation: int = 0
     """If set, the write fails unless this is `Keyspace.generation` + 1."""
@@ -69,6 +74,8 @@ class Write(NamedTuple):
     """When the write of a member began, if the member keeps an older timestamp."""
     consistency: str = ""
     region: str = ""
+    until: int = 0
+    """If set, the write is refused rather than given a later timestamp."""
     moment: Moment = PRESENT
 
 
@@ -103,6 +110,8 @@ class ConditionalCall(NamedTuple):
     consistency: str = ""
     region: str = ""
     """Those of the caller's plain reads and writes. Paxos needs a global majority in any case."""
+    until: int = 0
+    """As in `Write`."""
     moment: Moment = PRESENT
 
 
@@ -160,6 +169,8 @@ class ScanRequest(NamedTuple):
     """The oldest epoch in which a node may serve the keyspace (see `Validator.keyspace`)."""
     held_latches: frozenset[int] = frozenset()
     """The latches of the command that scans, for which the scan must not wait."""
+    accepts_loss: bool = False
+    """As in `Read`. A scan for whole records, which is a backup's, always passes over a loss."""
 
 
 class ScanResult(NamedTuple):

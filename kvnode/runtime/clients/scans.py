@@ -77,6 +77,7 @@ def build_scan(
         scope=scope if validator.topology.is_multi_region else None, stop=stop,
         is_use=request.is_use, held_latches=request.held_latches,
         awaits_commands=not (request.collection or span.is_entries_only),
+        accepts_loss=request.accepts_loss or what is ScanDetail.RECORDS,
     )  # fmt: skip
 
 

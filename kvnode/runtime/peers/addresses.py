@@ -38,7 +38,7 @@ class AddressBook:
         """This node's address in its cluster.toml."""
         self.previous = ""
         """The value of `own` before the operator's last edit, until the cluster has registered that
-        edit. It is empty for a new store, and for that of a release before 0.6.0.
+        edit. It is empty for a new store, after a rollback, and for a store from before 0.6.0.
         """
         self.listed_by: dict[str, str] = {}
         """This node's address in each peer's topology, as of that peer's latest handshake."""

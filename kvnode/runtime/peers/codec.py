@@ -87,7 +87,10 @@ _READS = (
     ("key", None), ("timeout_ms", None), ("watermark", b""), ("stand_in", 0), ("metadata_only", 0),
     ("ballot", b""),
 )  # fmt: skip
-_READ_REPLIES = (("status", 0), ("record", None), ("covers", 0), ("marks", b""), ("behind", False))
+_READ_REPLIES = (
+    ("status", 0), ("record", None), ("covers", 0), ("marks", b""), ("behind", False),
+    ("lost", False),
+)  # fmt: skip
 _RESULTS = (
     ("context", None),
     ("acked", None),
@@ -401,7 +404,7 @@ def _decode_reads(columns: peer_pb2.ReplicaReads, now: Instant) -> list[ReplicaR
 
 
 def _encode_read_replies(columns: peer_pb2.ReplicaReadReplies, group: list[Any]) -> None:
-    ids, statuses, records, covers, marks, behind = zip(*group, strict=True)
+    ids, statuses, records, covers, marks, behind, lost = zip(*group, strict=True)
     columns.id.extend(ids)
     columns.record.extend(records)
     if any(statuses):
@@ -410,16 +413,18 @@ def _encode_read_replies(columns: peer_pb2.ReplicaReadReplies, group: list[Any])
         columns.covers.extend(map(int, covers))
     if True in behind:
         columns.behind.extend(behind)
+    if True in lost:
+        columns.lost.extend(lost)
     if any(marks):
         columns.marks.extend(marks)
 
 
 def _decode_read_replies(columns: peer_pb2.ReplicaReadReplies) -> list[ReplicaReadReply]:
-    ids, statuses, records, covers, marks, behind = columns_of(columns, _READ_REPLIES)
+    ids, statuses, records, covers, marks, behind, lost = columns_of(columns, _READ_REPLIES)
     if not {*map(len, marks)} <= {0, MARKS_BYTES}:
         raise BadFrame(f"a replica's Paxos state must have {MARKS_BYTES} bytes")
     rows = zip(
-        ids, map(_status_of, statuses), records, map(bool, covers), marks, behind, strict=True
+        ids, map(_status_of, statuses), records, map(bool, covers), marks, behind, lost, strict=True
     )
     return [*map(_make, repeat(ReplicaReadReply), rows)]
 

@@ -33,6 +33,7 @@ from kvnode.core.messages.background import (
 )
 from kvnode.core.messages.journal import JournalCopy, JournalRequest, JournalResponse, JournalWake
 from kvnode.core.messages.scans import SliceRequest, SliceResponse
+from kvnode.core.replica.lost_ranges import decode_report
 from kvnode.core.versions.record import Encoded
 from kvnode.runtime.peers.journal_codec import (
     decode_journal_copy,
@@ -105,8 +106,8 @@ def encode_exchange_requests(columns: peer_pb2.ExchangeAsks, requests: Sequence[
                 columns.space.add(disk=disk, keyspaces=keyspaces)
             case ContactRequest(number):
                 columns.contacts.append(number)
-            case KeysUsed(hashes):
-                columns.used.add(hash=hashes)
+            case KeysUsed(hashes, ages_ms):
+                columns.used.add(hash=hashes, age_ms=ages_ms)
             case EvictKeys(victims):
                 names, times, sizes = zip(*victims, strict=True)
                 columns.evict.add(key=names, written_ms=times, size=sizes)
@@ -138,7 +139,7 @@ def decode_exchange_requests(
     requests += [
         TakeOver(o.id, Partition(o.partition), o.report, o.proven) for o in columns.take_over
     ]
-    requests += [KeysUsed(_bounded(each.hash)) for each in columns.used]
+    requests += [KeysUsed(_bounded(each.hash), _bounded(each.age_ms)) for each in columns.used]
     requests += [SpaceReport(each.disk, _bounded(each.keyspaces)) for each in columns.space]
     requests += map(ContactRequest, _bounded(columns.contacts))
     requests += map(_decode_evict_keys, columns.evict)
@@ -179,6 +180,7 @@ def encode_exchange_responses(
                     report=[answer.report for answer in answers],
                     paxos=_encode_paxos(answers),
                     with_traces=[answer.partition for answer in answers if answer.has_traces],
+                    lost={answer.partition: answer.lost for answer in answers if answer.lost},
                 )
             case HashesResponse(number, is_known, hashes):
                 columns.hashes.add(id=number, known=is_known, hash=hashes)
@@ -218,7 +220,10 @@ def decode_exchange_responses(
         paxos = _decode_paxos(roots.paxos, len(roots.partition))
         with_traces = {*roots.with_traces}
         traces = [partition in with_traces for partition in roots.partition]
-        rows = _rows(roots.partition, roots.verdict, roots.proven, roots.report, paxos, traces)
+        lost = [_checked_report(roots.lost.get(partition, b"")) for partition in roots.partition]
+        rows = _rows(
+            roots.partition, roots.verdict, roots.proven, roots.report, paxos, traces, lost
+        )
         answers = tuple(
             RootResult(Partition(p), _verdict(verdict), *fields) for p, verdict, *fields in rows
         )
@@ -258,7 +263,7 @@ def payload(message: _Request | _Response) -> int:
         case SpaceReport():
             return sum(map(len, message.keyspaces))
         case KeysUsed():
-            return 4 * len(message.hashes)
+            return 4 * len(message.hashes) + 4 * len(message.ages_ms)
         case HashesResponse():
             return 8 * len(message.hashes)
         case KeysResponse():
@@ -304,6 +309,14 @@ def _rows(*columns: Sequence[Any]) -> list[tuple[Any, ...]]:
     if len(rows) > _LIST_MAX:
         raise BadExchange(f"an anti-entropy message has a list of more than {_LIST_MAX:,} entries")
     return rows
+
+
+def _checked_report(data: bytes) -> bytes:
+    try:
+        decode_report(data)
+    except ValueError as exc:
+        raise BadExchange("an anti-entropy message has a malformed list of lost ranges") from exc
+    return data
 
 
 def _bounded(column: Sequence[ItemT]) -> tuple[ItemT, ...]:

@@ -155,6 +155,10 @@ class NodeIdentity:
             self.start_number,
         )
         self.rollbacks.on_rollback(hello, batch)
+        if self.addresses.previous == self.addresses.own:
+            # A run that this store does not know may have registered another address.
+            self.addresses.previous = ""
+            batch.delete(Family.META, _ADDRESS)
         self._save_start(batch)
 
     def _save_start(self, batch: WriteBatch) -> None:

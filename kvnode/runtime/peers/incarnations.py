@@ -8,6 +8,10 @@ A hello from another place is a move if its start number is higher than any know
 comes from a copy or a backup, and only the operator can confirm that the original is gone
 (`--restored`).
 
+A copy of a stopped node looks like a move too. The peers therefore remember the *origins* of a
+moved node, and let a directory return that is still at its origin. That is a rollback
+(kvnode.runtime.peers.rollbacks), after which the place of the copy is no origin.
+
 Invariants:
 - An incarnation is recorded durably, with its place and start time, before the peer's next link.
 - A permanent rejection names the incarnation that holds the identity, and says what to do.
@@ -42,6 +46,14 @@ _PLACE_CHARS_MAX = 512
 _NUMBERS = struct.Struct("<QQ")
 _CLAIMED = struct.Struct("<Q")
 _PROBE_S = 1.0
+_ORIGINS_MAX = 8
+
+
+class Origin(NamedTuple):
+    """A place from which a node has moved, and the last incarnation that was seen there."""
+
+    digest: str
+    incarnation: int
 
 
 class Incarnation(NamedTuple):
@@ -52,9 +64,11 @@ class Incarnation(NamedTuple):
     claimed_ms: int = 0
     place: str = ""
     """The machine and data directory of this run; empty if the node did not report them."""
+    origins: tuple[Origin, ...] = ()
+    """The places through which this run's data directory has come, the latest first."""
 
     def pack(self) -> bytes:
-        """Return the stored form."""
+        """Return the stored form, which leaves out the origins."""
         numbers = _NUMBERS.pack(self.start, self.incarnation)
         return numbers + _CLAIMED.pack(self.claimed_ms) + self.place.encode()
 
@@ -101,6 +115,27 @@ def is_elsewhere(one: str, other: str) -> bool:
     return bool(one and other) and one[:_DIGEST_DIGITS] != other[:_DIGEST_DIGITS]
 
 
+def is_returning(known: Incarnation, hello: peer_pb2.Hello) -> bool:
+    """Return whether a hello comes from an origin of the node, with the store that ran there."""
+    return any(
+        each.digest == hello.place[:_DIGEST_DIGITS] and each.incarnation in hello.earlier
+        for each in known.origins
+    )
+
+
+def origins_after(known: Incarnation, hello: peer_pb2.Hello) -> tuple[Origin, ...]:
+    """Return the origins of an accepted incarnation that follows the `known` one."""
+    digests, here = [each.digest for each in known.origins], hello.place[:_DIGEST_DIGITS]
+    if not is_elsewhere(hello.place, known.place):
+        return known.origins
+    if hello.restored:  # The operator has confirmed that the earlier directories are gone.
+        return ()
+    if is_returning(known, hello) and known.incarnation not in hello.earlier:
+        return known.origins[digests.index(here) + 1 :]
+    left = Origin(known.place[:_DIGEST_DIGITS], known.incarnation)
+    return (left, *(each for each in known.origins if each.digest != here))[:_ORIGINS_MAX]
+
+
 def wrong_node(expected: str, found: str) -> str:
     """Return the reason to end a connection that has reached another node."""
     return (
@@ -113,7 +148,8 @@ def judge(node: str, known: Incarnation, hello: peer_pb2.Hello) -> str:
     """Return why a connecting peer must be an outdated copy of the node, or "" if it need not be.
 
     It is one if it runs from another machine or directory than the last known run, has no higher
-    start count, and was not started with `--restored`.
+    start count, is not returning to one of the node's origins, and was not started with
+    `--restored`.
     """
     claim = claim_of(hello)
     if (
@@ -121,6 +157,7 @@ def judge(node: str, known: Incarnation, hello: peer_pb2.Hello) -> str:
         or claim.incarnation == known.incarnation
         or claim.start > known.start
         or not is_elsewhere(claim.place, known.place)
+        or is_returning(known, hello)
     ):
         return ""
     return (

@@ -7,13 +7,22 @@ whether that peer runs in memory.
 
 from __future__ import annotations
 
+import json
 import struct
 
 from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.node import Node
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.topology import NodeId
-from kvnode.runtime.peers.incarnations import NOBODY, Incarnation, claim_of, unpack
+from kvnode.runtime.peers.incarnations import (
+    NOBODY,
+    Incarnation,
+    Origin,
+    claim_of,
+    is_returning,
+    origins_after,
+    unpack,
+)
 from kvnode.runtime.peers.remembered_levels import LEVELS, decode_levels, encode_levels
 from kvnode.runtime.peers.rollbacks import EARLIER_MAX, PeerProgress
 from kvnode.runtime.peers.version_gate import level_of
@@ -22,6 +31,8 @@ from kvproto import peer_pb2
 
 _NUMBER = struct.Struct("<Q")
 _PEER_START = b"peer-start/"
+_ORIGINS = b"peer-origins/"
+"""The prefix in Family.META of each peer's `Incarnation.origins`, which 0.6.0 does not read."""
 _IN_MEMORY = b"peers-in-memory"
 """The key in Family.META of the peers' newest incarnations that run in memory."""
 
@@ -73,12 +84,15 @@ class KnownPeers:
         """Record the sender of an accepted hello, and return the changes to store."""
         batch = WriteBatch()
         known, claim = self.newest(hello.node), claim_of(hello)
-        if hello.restored and claim.start <= known.start:
-            # A peer restored from backup will raise its start count to this value once it learns
+        if (hello.restored or is_returning(known, hello)) and claim.start <= known.start:
+            # A restored or returning peer will raise its start count to this value once it learns
             # the count that we have recorded.
             claim = claim._replace(start=known.start + 1)
         if claim.incarnation != known.incarnation and claim.start > known.start:
-            self._peers[hello.node] = claim
+            self._peers[hello.node] = claim = claim._replace(origins=origins_after(known, hello))
+            if claim.origins != known.origins:
+                origins = json.dumps(claim.origins).encode()
+                batch.put(Family.META, _ORIGINS + hello.node.encode(), origins)
             batch.put(Family.META, _PEER_START + hello.node.encode(), claim.pack())
         if claim.incarnation == self.newest(hello.node).incarnation:
             self._earlier[hello.node] = tuple(hello.earlier[:EARLIER_MAX])
@@ -131,10 +145,15 @@ class KnownPeers:
 
 def is_known_peers_key(key: bytes) -> bool:
     """Return whether a key of Family.META holds peers' incarnations, levels or kinds of store."""
-    return key in (LEVELS, _IN_MEMORY) or key.startswith(_PEER_START)
+    return key in (LEVELS, _IN_MEMORY) or key.startswith((_PEER_START, _ORIGINS))
 
 
 def known_peers(engine: Engine) -> dict[str, Incarnation]:
     """Return the newest recorded incarnation of every peer that this node has connected to."""
     found = scan_all(engine, Family.META, _PEER_START, b"peer-start0")
-    return {key[len(_PEER_START) :].decode(): unpack(value) for key, value in found}
+    peers = {key[len(_PEER_START) :].decode(): unpack(value) for key, value in found}
+    for key, value in scan_all(engine, Family.META, _ORIGINS, b"peer-origins0"):
+        if (peer := key[len(_ORIGINS) :].decode()) in peers:
+            origins = tuple(Origin(*each) for each in json.loads(value))
+            peers[peer] = peers[peer]._replace(origins=origins)
+    return peers

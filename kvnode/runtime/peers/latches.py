@@ -37,11 +37,16 @@ class OutgoingLatches:
         self._request_frame = request_frame
         self._requests: OrderedDict[int, LatchRequest] = OrderedDict()
         self._releases: list[int] = []
+        self.changes = 0
+        """The value that the peer's table has last reported on this stream."""
+        self._since = 0
         self.is_due = False
         """Whether the next frame must be filled."""
 
     def request(self, request: LatchRequest) -> None:
         """Send a request."""
+        if not self._requests:
+            self._since = self.changes
         self._requests[request.id] = request
         if not self.is_due:
             self._schedule()
@@ -65,6 +70,7 @@ class OutgoingLatches:
             modes += request.modes.values()
         if not taken:
             return False
+        batch.since = self._since
         batch.id.extend([each.id for each in taken])
         batch.waits.extend([each.waits for each in taken])
         batch.overtakes.extend([each.overtakes for each in taken])
@@ -78,7 +84,7 @@ class OutgoingLatches:
     def clear(self) -> None:
         """Drop what was meant for an earlier stream."""
         self._requests.clear()
-        self._releases, self.is_due = [], False
+        self._releases, self.is_due, self.changes = [], False, 0
 
     def _schedule(self) -> None:
         self.is_due = True
@@ -108,6 +114,8 @@ class IncomingLatches:
         self._requests: dict[int, LatchRequest] = {}
         self._granted: list[int] = []
         self._refused: list[int] = []
+        self._disturbed: list[int] = []
+        self._number = table.new_requester()
         self._is_watching = False
         self.is_due = False
         """Whether the next frame must be filled."""
@@ -118,7 +126,7 @@ class IncomingLatches:
         Raises:
             BadFrame: A request is malformed.
         """
-        requests, table = self._requests, self._table
+        requests, table, since = self._requests, self._table, batch.since
         for request_id in batch.released[:]:
             if (request := requests.pop(request_id, None)) is not None:
                 table.release(request)
@@ -127,6 +135,8 @@ class IncomingLatches:
                 raise BadFrame("a latch request has the id of an earlier one")
             if table.request(request):
                 self._granted.append(request.id)
+                if since and table.has_changed(request, since):
+                    self._disturbed.append(request.id)
             elif not request.waits:
                 self._refused.append(request.id)
                 continue
@@ -138,9 +148,14 @@ class IncomingLatches:
 
     def fill(self, frame: peer_pb2.PeerFrame) -> None:
         """Move the grants and refusals into a frame."""
-        frame.latches.granted.extend(self._granted)
-        frame.latches.refused.extend(self._refused)
-        self._granted, self._refused, self.is_due = [], [], False
+        batch = frame.latches
+        batch.changes = self._table.changes
+        batch.granted.extend(self._granted)
+        if self._refused or self._disturbed:
+            batch.refused.extend(self._refused)
+            batch.disturbed.extend(self._disturbed)
+            self._refused, self._disturbed = [], []
+        self._granted, self.is_due = [], False
 
     def close(self) -> None:
         """Drop the latches soon, because the stream has ended."""
@@ -157,8 +172,9 @@ class IncomingLatches:
             raise BadFrame("the columns of latch requests are inconsistent or too long")
         latches = zip(batch.names[:], batch.modes[:], strict=True)
         rows = zip(batch.id[:], counts, batch.waits[:], batch.overtakes[:], strict=True)
+        common = self._on_granted, self._number
         return [
-            LatchRequest(number, dict(islice(latches, count)), waits, overtakes, self._on_granted)
+            LatchRequest(number, dict(islice(latches, count)), waits, overtakes, *common)
             for number, count, waits, overtakes in rows
         ]
 
@@ -174,6 +190,7 @@ class IncomingLatches:
 
     def _on_granted(self, request_id: int) -> None:
         self._granted.append(request_id)
+        self._disturbed.append(request_id)
         self._schedule()
 
     def _schedule(self) -> None:

@@ -69,7 +69,11 @@ class Relocator:
                 self._check(member.address, self._on_listed_address_checked)
             else:  # The operator has just chosen the listed address, with `kvnode add`.
                 self._local.remember_address()
-        elif topology.epoch > FIRST_EPOCH or not book.previous:
+        elif not book.previous:
+            # Until the node has caught up, a newer topology may still list another address.
+            if self._local.node.replica.is_proven:
+                self._local.remember_address()
+        elif topology.epoch > FIRST_EPOCH:
             self._local.remember_address()
         elif len(book.listed_by) >= len(topology.members) - 1:
             # In the first epoch, each node lists the addresses of the file with which it started.
@@ -85,6 +89,7 @@ class Relocator:
 
     def _on_listed_address_checked(self, is_here: bool) -> None:
         if is_here:
+            self._is_busy = False
             self._local.remember_address()
         else:
             self._check(self._book.own, self._on_new_address_checked)

@@ -73,6 +73,8 @@ def encode_slice(row: peer_pb2.TellSlice, response: SliceResponse) -> None:
     row.record.extend(response.records)
     if response.changing:
         row.changing.extend(response.changing)
+    if response.is_lost:
+        row.lost = True
     row.digest, row.xor, row.behind = response.digest, response.xor, response.is_behind
 
 
@@ -109,4 +111,5 @@ def decode_slice(row: peer_pb2.TellSlice) -> SliceResponse:
         row.xor,
         row.behind,
         tuple(row.changing),
+        row.lost,
     )

@@ -44,6 +44,10 @@ class Reason(StrEnum):
     """A cursor of the change feed is malformed, or belongs to another feed."""
     NO_SUCH_INDEX = "no_such_index"
     """A list has no item at the position, or does not exist."""
+    ATTEMPT_EXPIRED = "attempt_expired"
+    """The node has refused a write, because the time that its client allowed has passed."""
+    DATA_LOST = "data_lost"
+    """The request has found nothing in a range that disk damage has destroyed on all replicas."""
 
     # ---- connections ----
     OTHER_CLUSTER = "other_cluster"
@@ -74,6 +78,8 @@ class Reason(StrEnum):
     """The node is too old to run Redis commands for the client."""
     RECEIPT_LOST = "receipt_lost"
     """The key no longer records whether a conditional write was applied."""
+    TOO_LATE_TO_RESOLVE = "too_late_to_resolve"
+    """`Uncertain.resolve` has sent nothing, because the write is too old to be recognised."""
 
 
 class ErrorWithReason(Exception):

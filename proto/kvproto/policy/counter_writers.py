@@ -16,7 +16,8 @@ The first 27 bits of an id are minutes since 1970, and the other 37 a fraction o
 id ends a day after that time. A writer gets a shorter life by backdating its id, which nodes of
 every release accept.
 
-The writes are sent by kvclient._routing.increments and kvnode.runtime.clients.increments.
+The writes are sent by kvclient._routing.increments, kvclient._calls.field_increments and
+kvnode.runtime.clients.increments.
 """
 
 from __future__ import annotations
@@ -141,6 +142,15 @@ class CounterWriter(Generic[Rider]):
         """
         return reason is Reason.WRITER_EXPIRED and self._life_ms < LIFE_MS
 
+    def may_have_followed(self, write_id: bytes, number: int) -> bool:
+        """Return whether this writer may have sent write `number` after the one with `write_id`.
+
+        The total of that write then includes the earlier one. A writer keeps no numbers of the ids
+        that it has given up.
+        """
+        name, earlier = int.from_bytes(write_id[:8]), int.from_bytes(write_id[8:])
+        return earlier < number and (name != self._name or number <= self._number)
+
     def end(self, *, may_count: bool) -> tuple[Rider, ...]:
         """Finish the write in flight, and return the callers' handles (riders) of its increments.
 
@@ -152,6 +162,10 @@ class CounterWriter(Generic[Rider]):
         if not may_count:
             self._total -= over.added
         return over.riders
+
+    def retire(self) -> None:
+        """Make the next write begin a new total under a new writer id."""
+        self._life_ms = 0
 
     def _send(self, added: int, riders: tuple[Rider, ...]) -> PendingIncrement[Rider]:
         self._number += 1

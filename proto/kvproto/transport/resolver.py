@@ -7,7 +7,7 @@ thread of its own, and all threads and event loops of the process share its resu
 Invariants:
 - A lookup outlives a caller that gives up, so a retry gets its answer, however slow it was.
 - A name's last addresses are used while the resolver is slow or fails. They are dropped only when
-  it returns others, or reports that the name does not exist.
+  it returns others, because glibc also reports an outage as a name that does not exist.
 - Waits count from the start of the lookup, so a hanging lookup does not delay each caller again.
 """
 
@@ -127,21 +127,19 @@ class _Name:
         try:
             self._finish(began, _system_addresses(self._host))
         except OSError as error:
-            is_unknown = error.errno == socket.EAI_NONAME
-            self._finish(began, () if is_unknown else None, error.strerror or str(error))
+            self._finish(began, (), error.strerror or str(error))
         except ValueError:
             self._finish(began, (), "it is not a valid host name")
 
-    def _finish(self, began: float, addresses: tuple[str, ...] | None, failure: str = "") -> None:
-        """Record the result of a lookup. With None for `addresses`, the previous ones stay."""
+    def _finish(self, began: float, addresses: tuple[str, ...], failure: str = "") -> None:
+        """Record the result of a lookup. Without `addresses`, the previous ones stay."""
         with self._lock:
             self._threads -= 1
             if began not in self._pending:  # A newer lookup has overtaken this one.
                 return
             self._pending = [other for other in self._pending if other > began]
             self._finished_at, self._failure = monotonic(), failure
-            if addresses is not None:
-                self._addresses = addresses
+            self._addresses = addresses or self._addresses
             waiters = list(self._waiters)
         for wake in waiters:
             wake()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
@@ -155,3 +157,38 @@ def test_absent_key_is_absent_whatever_it_was_before(db, history) -> None:
     assert [db.next_number(sequence), db.next_number(sequence)] == [1, 2]
     with db.lock(lock, ttl=600, wait=0) as lease:
         lease.renew()
+
+
+def test_a_lock_is_handed_to_another_process_once_and_keeps_its_queue(trio: Nodes, db) -> None:
+    worker = f"""
+import sys, kvclient
+with kvclient.Client({trio.seeds!r}, timeout={TIMEOUT_S}) as db:
+    with db.lock("handed", ttl=600, ticket=sys.argv[1]) as lease:
+        lease.renew()
+        print(lease.token)
+"""
+    with ThreadPoolExecutor(1) as pool:
+        with db.lock("handed", ttl=600) as first:
+            waiter = pool.submit(db.lock("handed", wait=TIMEOUT_S).acquire)
+            ticket = first.hand_over()
+        assert (first.remaining, waiter.done()) == (0, False)
+        with pytest.raises(kvclient.LockLost):
+            db.lock("another", ticket=ticket).acquire()
+        token = int(subprocess.check_output([sys.executable, "-c", worker, ticket]))
+        last = waiter.result()
+    assert first.token < token < last.token
+    with pytest.raises(kvclient.LockLost, match="ticket"):
+        db.lock("handed", ticket=ticket).acquire()
+    last.release()
+
+
+def test_only_one_of_the_workers_with_the_same_ticket_gets_the_lock(trio: Nodes) -> None:
+    async def check() -> None:
+        async with kvclient.AsyncClient(trio.seeds, timeout=TIMEOUT_S) as db:
+            ticket = await (await db.lock("contested", ttl=600).acquire()).hand_over()
+            takers = [db.lock("contested", ttl=600, ticket=ticket).acquire() for _ in range(5)]
+            results = await asyncio.gather(*takers, return_exceptions=True)
+            (winner,) = (each for each in results if not isinstance(each, kvclient.LockLost))
+            await winner.release()
+
+    asyncio.run(check())

@@ -6,6 +6,7 @@ their oldest supported versions are downloaded.
 
 import importlib.metadata
 import re
+import shutil
 import subprocess
 import sys
 import sysconfig
@@ -127,6 +128,30 @@ async def read():
 asyncio.run(read())
 """)
     assert (done.stdout, done.stderr) == ("[b'key'] ['n1']\nb'value'\n", "")
+
+
+def test_a_python_that_is_too_new_for_the_server_runs_the_client_and_says_what_to_do(
+    wheel, tmp_path
+):
+    if (python := shutil.which("python3.15")) is None:
+        pytest.skip("python3.15 is not on the PATH")
+    subprocess.run([python, "-m", "venv", tmp_path], check=True)
+    install = [tmp_path / "bin/pip", "install", "--quiet", "--no-compile"]
+    refused = subprocess.run([*install, ROOT], capture_output=True, text=True, check=False)
+    assert refused.returncode and "uv tool install --python 3.14" in refused.stderr
+    subprocess.run([*install, wheel], check=True)
+    with Cluster(1) as cluster:
+        program = f"""
+import asyncio, kvclient
+with kvclient.Client({cluster.seeds!r}, timeout=60) as db, db.lock("lock"):
+    db.put_many(dict(small=b"1", large=bytes(1_000_000)))
+    assert db.hash("cart").incr("figs") == db.incr("count") == 1
+async def read():
+    async with kvclient.AsyncClient({cluster.seeds!r}, timeout=60) as db:
+        assert len(await db.get("large")) == 1_000_000 and await db.count() == 4
+asyncio.run(read())
+"""
+        subprocess.run([tmp_path / "bin/python", "-I", "-Werror", "-c", program], check=True)
 
 
 def test_the_test_kit_reports_that_the_server_is_not_installed(run_python):

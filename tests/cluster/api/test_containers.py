@@ -277,7 +277,7 @@ def test_closing_the_client_ends_a_blocked_pop(secured):
     db = secured.client(timeout=30)
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(db.list("never").pop, wait=math.inf)
-        streams = db._connection.cluster.commands
+        streams = db._connection.cluster.commands.streams
         until(lambda: any(each._waiting for each in [*streams._latest.values()]))
         db.close()
         assert isinstance(waiting.exception(60), kvclient.KVError | RuntimeError)

@@ -18,6 +18,7 @@ from kvclient import AsyncClient, Client, ExpiresAt, KVError, LockLost, Uncertai
 from kvclient.merges import fields_of, merge_maps, set_fields
 from kvclient.testing import Cluster, KitError
 from kvclient.testing.process import until
+from tests.support.tiers import long_except
 
 slow = pytest.mark.slow
 
@@ -43,7 +44,10 @@ def db(started):
 @slow
 @pytest.mark.parametrize(
     "options",
-    [{"is_secured": True}, {"memory": True, "newcomers": 1}, {"regions": {"eu": 3, "us": 1}}],
+    long_except(
+        [{"is_secured": True}, {"memory": True, "newcomers": 1}, {"regions": {"eu": 3, "us": 1}}],
+        {"is_secured": True},
+    ),
     ids=["tls", "memory", "regions"],
 )
 def test_other_kinds_of_cluster_can_be_reused(options):
@@ -142,7 +146,9 @@ FAULTS = {
 
 
 @slow
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize(
+    "fault", long_except(FAULTS, "processes", "all disks", "network", "machines")
+)
 def test_reset_undoes_faults(kit, db, fault):
     fill_empty(db)
     FAULTS[fault](kit)
@@ -322,6 +328,19 @@ def test_a_route_delays_a_redis_client_and_drops_its_replies(kit, db):
         for connection in pool:
             connection.send_command("GET", "k")
             assert connection.read_response() == b"v"
+
+
+def test_a_route_can_be_slow_for_one_node(kit):
+    route = kit.route("one")
+    route.slow(60_000, "n2")
+    options = {"retry": Retry(NoBackoff(), 0)}
+    with redis.Redis.from_url(route.redis_url("n1"), socket_timeout=20, **options) as fast:
+        assert fast.ping()
+    delayed = redis.Redis.from_url(route.redis_url("n2"), socket_timeout=0.2, **options)
+    with delayed, pytest.raises(redis.TimeoutError):
+        delayed.ping()
+    with pytest.raises(KitError, match="unknown node"):
+        route.slow(1, "n9")
 
 
 @slow

@@ -29,7 +29,6 @@ def held(store: Path, family: Family) -> tuple[int, int]:
     return len(in_chunks), sum(len(value) >= STAGED_FROM for value in values)
 
 
-@pytest.mark.long
 def test_large_hints_and_rebalanced_values_are_stored_in_chunks(
     cluster: Callable[..., Nodes],
 ) -> None:

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes.nodes import until, wait_for_topology
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -24,7 +25,7 @@ _GUNICORN = "-m gunicorn application:wsgi -b fd://{fd} -t 0 --no-control-socket"
 _CELERY = "-m celery -A in_celery worker -c 2 --without-mingle --without-gossip --without-heartbeat"
 _UWSGI = (
     "-c __import__('pyuwsgi').run() --module application:wsgi --http-socket fd://{fd} --master "
-    "--processes 2 --enable-threads --py-call-uwsgi-fork-hooks --die-on-term --need-app"
+    "--processes 2 --enable-threads --die-on-term --need-app"
 )
 _ROWS = {  # Python's arguments, and the number of concurrent jobs
     "gunicorn-sync": (f"{_GUNICORN} -w 2 --preload", 2),
@@ -44,10 +45,13 @@ _UNRELATED = re.compile(r"as root|superuser|security_error")
 """Servers warn if they run as root."""
 
 
-@pytest.mark.parametrize("row", _ROWS)
+@pytest.mark.parametrize(
+    "row",
+    long_except(_ROWS, "gunicorn-sync", "gunicorn-gevent", "uvicorn", "uwsgi", "celery-prefork"),
+)
 def test_application_survives_a_node_and_exits_cleanly(survivors, tmp_path, row):
     if row == "uwsgi" and find_spec("pyuwsgi") is None:
-        pytest.skip("pyuwsgi is installed only on Linux on x86-64")
+        pytest.skip("runs only on Linux on x86-64, with pyuwsgi")
     arguments, jobs = _ROWS[row]
     shutil.copytree(_HOSTED, tmp_path, dirs_exist_ok=True)
     log = tmp_path / "log"
@@ -110,13 +114,43 @@ def test_application_survives_a_node_and_exits_cleanly(survivors, tmp_path, row)
         assert all(db.keyspace("django").get(f"django::1:{row}:{name}") for name in "ab")
 
 
-@pytest.mark.skipif(find_spec("pyuwsgi") is None, reason="pyuwsgi needs Linux on x86-64")
-@pytest.mark.parametrize("option", ["", "--py-call-uwsgi-fork-hooks"])
-def test_client_warns_in_a_uwsgi_master_that_forks_without_hooks(survivors, tmp_path, option):
-    (tmp_path / "preloaded.py").write_text(
-        f"import kvclient, os\nkvclient.Client({survivors.seeds!r}, timeout=60).ping()\nos._exit(0)"
-    )
-    arguments = f"--module preloaded --http-socket 127.0.0.1:0 --master --need-app {option}"
+@pytest.mark.skipif(find_spec("pyuwsgi") is None, reason="runs only on Linux on x86-64")
+@pytest.mark.parametrize("option", ["", "--master"])
+def test_no_thread_runs_between_calls_in_the_process_that_forks_uwsgis_workers(
+    survivors, tmp_path, option
+):
+    (tmp_path / "preloaded.py").write_text(f"""
+import kvclient, os, threading
+from django.conf import settings
+from django.core.cache import cache
+URL = "kvnode://{survivors.seeds}?timeout=60"
+db = kvclient.Client({survivors.seeds!r}, timeout=60)
+def lock():
+    with db.lock("preloading"):
+        pass
+    try:
+        db.lock("preloading").acquire()
+    except RuntimeError:
+        pass
+settings.configure(CACHES=dict(default=dict(BACKEND="kvclient.django.KvnodeCache", LOCATION=URL)))
+for call in (
+    db.ping,
+    lambda: db.get("k"),
+    lambda: db.put_many(dict(a=b"1", b=bytes(1_000_000))),
+    lambda: db.get_many(["a", "b"]),
+    lambda: next(iter(db.keys())),
+    lambda: db.hash("preloaded").incr("n"),
+    lock,
+    lambda: db.get_or_set(f"computed{{os.getpid()}}", lambda: b"1", ttl=60),
+    lambda: cache.get("k"),
+    lambda: cache.get_or_set("preloaded", lambda: 1),
+    db.close,
+):
+    call()
+    print("threads:", threading.active_count(), flush=True)
+os._exit(0)
+""")
+    arguments = f"--module preloaded --http-socket 127.0.0.1:0 --processes 2 --need-app {option}"
     ended = subprocess.run(
         [sys.executable, "-c", "import pyuwsgi; pyuwsgi.run()", *arguments.split()],
         cwd=tmp_path,
@@ -124,6 +158,7 @@ def test_client_warns_in_a_uwsgi_master_that_forks_without_hooks(survivors, tmp_
         capture_output=True,
         text=True,
         timeout=120,
-        check=True,
+        check=False,
     )
-    assert ("--lazy-apps" in ended.stderr) == (not option)
+    output = ended.stdout + ended.stderr
+    assert re.findall(r"threads: (\d+)", output) == ["1"] * 11, output

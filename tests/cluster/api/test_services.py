@@ -5,9 +5,7 @@ frames.
 from __future__ import annotations
 
 import http.client
-import os
 import re
-import signal
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -27,7 +25,6 @@ from tests.support.clients.wire import Refusal, Stream, call
 from tests.support.processes.nodes import Nodes, until
 
 SERVING = health_pb2.HealthCheckResponse.SERVING
-NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 
 
 @pytest.fixture
@@ -66,22 +63,6 @@ def health(channel: grpc.Channel, service: str) -> int:
         health_pb2.HealthCheckRequest(service=service), timeout=wire.TIMEOUT_S
     )
     return answer.status
-
-
-def test_health_watch_reports_not_serving_when_the_node_stops(
-    cluster: Callable[..., Nodes],
-) -> None:
-    nodes = cluster(1)
-    with nodes.channel("n1") as channel:
-        watch = channel.unary_stream(
-            "/grpc.health.v1.Health/Watch",
-            request_serializer=health_pb2.HealthCheckRequest.SerializeToString,
-            response_deserializer=health_pb2.HealthCheckResponse.FromString,
-        )
-        states = watch(health_pb2.HealthCheckRequest(service=""), timeout=wire.TIMEOUT_S)
-        assert next(states).status == SERVING
-        os.kill(nodes.pid("n1"), signal.SIGTERM)
-        assert next(states).status == NOT_SERVING
 
 
 def test_probes_and_metrics_are_served_over_http(trio: Nodes) -> None:

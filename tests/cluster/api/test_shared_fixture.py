@@ -93,6 +93,16 @@ def test_a_suite_can_keep_its_environment(run, conftest, setting):
     assert "1 passed" in run(*LOADER, setting=setting, conftest=conftest, test_it=test)
 
 
+def test_a_file_that_is_not_selected_does_not_enable_the_plugin(run):
+    test = """
+import os, sys
+def test_it():
+    assert os.environ["KVNODE_URL"].endswith("real")
+    assert [name for name in sys.modules if name.startswith("kv")] == ["kvclient_pytest"]
+"""
+    assert "1 passed" in run(*LOADER, "test_it.py", test_it=test, test_other=ENABLE)
+
+
 def test_a_client_from_before_the_plugin_stops_the_run(run):
     conftest = "import kvclient\ndb = kvclient.AsyncClient()\n" + ENABLE
     output = run(has_login=False, conftest=conftest, test_it="def test_it(): pass")

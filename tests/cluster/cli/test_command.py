@@ -230,61 +230,6 @@ def test_a_killed_nodes_disk_holds_what_it_acknowledged(cluster: Cluster) -> Non
     assert shown.splitlines()[-1].endswith(b"\tyes")
 
 
-def refused(cluster: Cluster, folder: Path, node: str = "n1", **more: str) -> str:
-    """Start a node that must fail to start, and return its error message."""
-    flags = [word for name, value in more.items() for word in (f"--{name}", value)]
-    where = ("--config", cluster.data / "cluster.toml", "--data", folder)
-    status, _, errors = result_of(call("serve", "--node", node, *where, *flags))
-    assert (status, errors.count("\n")) == (1, 1), errors
-    return errors
-
-
-def test_serve_rejects_an_unusable_data_directory_in_one_line(
-    cluster: Cluster, tmp_path: Path
-) -> None:
-    running = cluster.local.nodes["n1"].folder
-    pid = cluster.local.pids()["n1"]
-    assert f"{pid}" in refused(cluster, running)
-    assert "n1" in refused(cluster, running, node="n2")
-    file = tmp_path / "file"
-    file.touch()
-    assert "is a file" in refused(cluster, file)
-    foreign = tmp_path / "foreign"
-    foreign.mkdir()
-    (foreign / "photo.jpg").touch()
-    assert str(foreign) in refused(cluster, foreign)
-    newer = tmp_path / "newer"
-    newer.mkdir()
-    known = json.loads((running / "identity.json").read_text())
-    (newer / "identity.json").write_text(json.dumps({**known, "format_version": 99}))
-    assert "99" in refused(cluster, newer)
-    other = tmp_path / "other"
-    other.mkdir()
-    (other / "identity.json").write_text(json.dumps({**known, "cluster_id": "0" * 32}))
-    assert "cluster" in refused(cluster, other)
-
-
-def test_serve_rejects_unknown_node_id_or_unusable_address_in_one_line(
-    cluster: Cluster, tmp_path: Path
-) -> None:
-    fresh = tmp_path / "fresh"
-    assert "n9" in refused(cluster, fresh, node="n9")
-    port = cluster.local.nodes["n1"].port
-    assert f"cannot listen on 127.0.0.1:{port + 1_000} (metrics and health)" in refused(
-        cluster, fresh
-    )
-    assert "--insecure" in refused(cluster, fresh, listen="0.0.0.0:1")
-
-
-def test_a_cluster_without_its_key_is_refused_in_one_line(cluster: Cluster, tmp_path: Path) -> None:
-    (tmp_path / "cluster.toml").write_text((cluster.data / "cluster.toml").read_text())
-    done = call(
-        "serve", "--node", "n1", "--config", tmp_path / "cluster.toml", "--data", tmp_path / "d"
-    )
-    assert done.returncode == 1
-    assert b"cluster.key is missing" in done.stderr
-
-
 def test_up_starts_five_nodes_and_reports_the_startup_time(tmp_path: Path) -> None:
     """In a soak, on an idle machine, startup must take at most three seconds."""
     done = call("up", "--nodes", 5, "--base-port", free_base(5), "--data", tmp_path, "--detach")

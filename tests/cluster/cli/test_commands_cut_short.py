@@ -13,6 +13,7 @@ from kvnode.cli.backup.folder import BackupFolder
 from tests.support.processes.commands import suspended
 from tests.support.processes.nodes import wait_for_topology
 from tests.support.scale import scaled
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -93,7 +94,7 @@ def test_an_import_says_that_it_is_incomplete(cluster, db, tmp_path):
     assert "the import is incomplete: at least" in error
 
 
-@pytest.mark.parametrize("replace", [recreate, flush])
+@pytest.mark.parametrize("replace", long_except([recreate, flush], recreate))
 def test_an_export_fails_and_keeps_the_earlier_file(cluster, db, tmp_path, replace):
     file = tmp_path / "rows.jsonl"
     file.write_text("an earlier export")
@@ -109,7 +110,7 @@ def test_an_export_fails_and_keeps_the_earlier_file(cluster, db, tmp_path, repla
     assert file.read_text() == "an earlier export"
 
 
-@pytest.mark.parametrize("replace", [recreate, flush])
+@pytest.mark.parametrize("replace", long_except([recreate, flush], flush))
 def test_a_save_says_that_it_is_incomplete(cluster, db, tmp_path, replace):
     db.keyspace("carts").put_many({f"k{n}": b"v" for n in range(scaled(10, soak=5_000))})
     with suspended(cluster, "save", "k", tmp_path, "--jobs", 1, "--keyspace", "carts") as process:

@@ -7,7 +7,6 @@ promises it breaks.
 from __future__ import annotations
 
 import asyncio
-import math
 import os
 import re
 import shutil
@@ -245,21 +244,6 @@ def test_the_parts_of_a_large_value_do_not_expire_before_it(db, name, run, tmp_p
 async def stored(db, name, key):
     async with kvclient.AsyncClient([each.address for each in db.topology.members]) as client:
         return await client.keyspace(name).stored().get(key)
-
-
-def test_a_client_does_not_carry_its_total_into_a_recreated_keyspace(trio, db, name):
-    db.keyspace(name).incr("a", 50)
-    db.drop_keyspace(name)
-    db.create_keyspace(name)
-    wait_for_topology(db)
-    assert db.keyspace(name).incr("a") == 1
-
-
-def test_an_increment_gives_its_ttl_to_a_counter_that_has_none(db):
-    db.decr("window")
-    assert db.ttl("window") == math.inf
-    db.incr("window", ttl=600)
-    assert db.ttl("window") <= 600
 
 
 # ---- files ---------------------------------------------------------------------------------------

@@ -11,6 +11,7 @@ from kvnode.cli.exports.rows import Missing, Row
 from kvnode.cli.main import main
 from kvnode.core.typed_keys import KeyType
 from tests.support.scale import scaled
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -62,7 +63,7 @@ def export(db, key_type, change, *, after_pages):
     return list(typed_reads.member_rows(Disturbed(), iter([(b"k", key_type)]), 60))
 
 
-@pytest.mark.parametrize("page", [1, 2, 3])
+@pytest.mark.parametrize("page", long_except([1, 2, 3], 1, 3))
 @pytest.mark.parametrize(
     "change", [("LPOP", "k"), ("LPUSH", "k", "new"), ("LTRIM", "k", 250, -1), ("RPUSH", "k", "new")]
 )

@@ -20,6 +20,7 @@ import rocksdict
 
 from kvnode.storage.rocks import COLUMNS
 from tests.support.processes.nodes import KVNODE, Nodes, environment, finished, free_base, until
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -94,7 +95,7 @@ def test_standard_output_carries_the_nodes_whole_log(
     ],
     ids=["alone", "as a container's first process"],
 )
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("number", long_except([signal.SIGTERM, signal.SIGINT], signal.SIGTERM))
 def test_signal_during_startup_stops_the_node_cleanly(
     alone: Nodes, before: tuple[str, ...], number: int
 ) -> None:

@@ -101,7 +101,7 @@ def logged_pauses(nodes, name, job):
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("nodes", [scaled(1, soak=3)], indirect=True)
-@pytest.mark.parametrize("job", long_except(JobName, JobName.HANDOFF, JobName.REAPING))
+@pytest.mark.parametrize("job", long_except(JobName, JobName.REAPING))
 def test_every_node_keeps_its_data_and_serves_when_a_job_fails_on_all_of_them(nodes, job):
     """One node is enough to check each job. The tests below fail four jobs on three nodes."""
     pids = nodes.local.pids()

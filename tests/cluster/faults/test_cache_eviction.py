@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import signal
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -136,3 +137,23 @@ def test_every_kind_of_value_is_evicted_except_a_held_lock_and_a_sequence(nodes,
         assert consumer.view == protected
     assert kinds.next_number("sequence") == 2
     assert kinds.incr("counter") == 1
+
+
+def test_an_orderly_restart_of_all_nodes_keeps_the_order_of_use(nodes):
+    nodes.start(*{*nodes.ids} - {*nodes.running})
+    keys = [f"{number:03}" for number in range(200)]
+    with nodes.client(timeout=60) as db:
+        db.create_keyspace("ordered", max_bytes="1MB", evict="lru")
+        cache = db.keyspace("ordered")
+        for some in (keys[:50], keys[50:]):
+            cache.put_many(dict.fromkeys(some, bytes(VALUE_BYTES)))
+        for _ in range(2):  # The first reads can fall into the millisecond of the last write.
+            cache.get_many(keys[:50])
+        db.wait_converged(WITHIN_S)
+    nodes.kill(*nodes.ids, signal=signal.SIGTERM)
+    nodes.start(*nodes.ids)
+    with nodes.client(timeout=60) as db:
+        db.alter_keyspace("ordered", max_bytes=100 * VALUE_BYTES)
+        cache = db.keyspace("ordered")
+        until(lambda: cache.count() <= 100, within_s=WITHIN_S, what="the evictions")
+        assert {*keys[:50]} <= {*cache.as_text().keys()}

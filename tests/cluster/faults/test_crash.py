@@ -187,15 +187,18 @@ def test_torn_log_tail_is_dropped_and_logged_and_the_node_stays_proven(doubtful:
 
 
 @pytest.mark.slow
-def test_bit_flip_in_a_synced_log_is_reported_and_loses_no_data(doubtful: Nodes) -> None:
+@pytest.mark.parametrize("bits", [1, 2])
+def test_bit_flip_in_a_synced_log_is_reported_and_loses_no_data(doubtful: Nodes, bits) -> None:
     nodes, written = doubtful, fill_and_kill(doubtful, "n3")
     log = newest(nodes.store("n3"), "*.log")
-    flip_bit(log, log.stat().st_size * 3 // 4)
+    for offset in range(bits):
+        flip_bit(log, log.stat().st_size * 3 // 4 + offset)
     lost = len(missing_on(nodes.store("n3"), {key.encode(): v for key, v in written.items()}))
     assert 0 < lost < len(written), "the flip cost nothing, or everything"
     nodes.start("n3")
     nodes.wait_linked()
-    assert "store_damaged what=Corruption" in nodes.log("n3")
-    assert f"{log.name} (" in nodes.log("n3")
-    assert nodes.status("n3").state == "unproven"
+    is_corrected = bits == 1
+    alarm = "file_corrected" if is_corrected else "log_damaged"
+    assert f"alarm {alarm} file={log.name}" in nodes.log("n3")
+    assert (nodes.status("n3").state == "unproven") != is_corrected
     check_there(nodes, "n3", written)

@@ -1,4 +1,4 @@
-"""Reads are current whenever the running nodes can know better."""
+"""Reads see every acknowledged write, although some running nodes have missed it."""
 
 import pytest
 

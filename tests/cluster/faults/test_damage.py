@@ -29,7 +29,7 @@ from tests.support.processes.journaled import journal_of, program, trouble_of
 from tests.support.processes.nodes import NO_SUSPICION, Nodes, until
 from tests.support.processes.powercut import cut_power
 from tests.support.scale import scaled
-from tests.support.stores import flip_bit, small_disk
+from tests.support.stores import flip_bit, garble, small_disk
 from tests.support.tiers import long_except
 from tests.support.workloads.load import Writers, acked_by, missing_on
 
@@ -135,11 +135,9 @@ def test_read_of_a_corrupt_block_rebuilds_the_store_under_the_same_pid(
     until(lambda: nodes.status("n3").state == "up", within_s=30, what="being proven")
     folder = nodes.node("n3").folder
     until(lambda: not (folder / "store.rebuilds").exists(), what="the end of this story")
-    assert (folder / "store.old").exists()
+    until(lambda: not (folder / "store.old").exists(), what="deleting the damaged files")
     nodes.stop("n3")
     assert missing_on(nodes.store("n3"), {key.encode(): value_of(key) for key in _KEYS}) == []
-    nodes.start("n3")
-    assert not (folder / "store.old").exists(), "it is not needed any more"
 
 
 def test_flipped_bit_in_a_chunk_never_reaches_a_client_and_is_repaired(cluster: Cluster) -> None:
@@ -170,10 +168,10 @@ def test_node_whose_whole_store_is_unreadable_catches_up_from_its_peers(cluster:
     fill(nodes)
     stopped(nodes)
     (manifest,) = nodes.store("n3").glob("MANIFEST-*")
-    flip_bit(manifest, 20)
+    garble(manifest, 20)
     nodes.start("n3")
     nodes.wait_linked()
-    assert "nothing in it could be read" in nodes.log("n3")
+    assert "store_set_aside" in nodes.log("n3")
     with nodes.client("n3") as client:
         check_reads(client)
         client.wait_converged(30)

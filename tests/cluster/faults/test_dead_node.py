@@ -11,6 +11,7 @@ import pytest
 import kvclient
 from tests.support.processes.nodes import Nodes
 from tests.support.scale import soak_bound
+from tests.support.tiers import long_except
 
 _WORKERS = 200
 _OPERATIONS = 4_000
@@ -86,7 +87,7 @@ async def killing(nodes: Nodes) -> Run:
     return run
 
 
-@pytest.mark.parametrize("victim", ["n1", "n3"])
+@pytest.mark.parametrize("victim", long_except(["n1", "n3"], "n1"))
 @pytest.mark.slow
 def test_sequential_reads_after_a_node_is_killed_succeed_without_delay(
     survivors: Nodes, victim: str

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
+from contextlib import ExitStack
+from functools import partial
 
 import pytest
 
@@ -15,6 +18,7 @@ from kvclient.testing.workloads import Load
 from tests.support.processes.nodes import until
 from tests.support.scale import is_soak, lasting, scaled
 from tests.support.tiers import long_except
+from tests.support.workloads.single_faults import kill_and_freeze, working
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(scaled(300, soak=900))]
 
@@ -29,7 +33,7 @@ def test_eight_workers_lose_no_change_of_20_carts_through_kills_and_partitions(s
             Fault(at_s=3, kind="halves", for_s=1.5),
         ]
         if is_soak():
-            kinds = ("kill", "halves", "isolate")
+            kinds = ("kill", "pause", "halves", "isolate")
             faults = by_chance(
                 seed, cluster.ids, kinds=kinds, seconds=seconds, every_s=8, for_s=6, is_hard=True
             )
@@ -37,6 +41,47 @@ def test_eight_workers_lose_no_change_of_20_carts_through_kills_and_partitions(s
     assert outcome.is_sound, outcome.verdict.findings
     assert outcome.faults
     assert outcome.verdict.ends["ok"]
+
+
+def test_removals_and_clears_during_kills_and_freezes_last_and_undo_no_later_change():
+    numbers, added, removed, refilled = itertools.count(), [], set(), []
+
+    def add(db):
+        item = f"item {next(numbers)}"
+        db.hash("shared")[item] = 1
+        added.append(item)
+
+    def remove_what_is_seen(db):
+        """Remove items as soon as they appear, which can be before their calls have returned."""
+        items = {*iter(db.hash("shared"))}
+        db.hash("shared").discard(*items - removed)
+        removed.update(items)
+
+    def check_out_and_refill(db):
+        cleared, reduced = (db.hash(f"cart {next(numbers)}") for _ in range(2))
+        for cart in (cleared, reduced):
+            cart["figs"] = 1
+        cleared.clear()
+        del reduced["figs"]
+        for cart in (cleared, reduced):
+            cart["figs"] = 2
+            refilled.append(cart)
+
+    def progress():
+        raise_errors()
+        return len(refilled)
+
+    steps = [add, add, remove_what_is_seen, *[check_out_and_refill] * 5]
+    with Cluster(3) as cluster, ExitStack() as stack:
+        clients = [stack.enter_context(cluster.client(timeout=60)) for _ in steps]
+        work = [partial(step, db.as_json()) for step, db in zip(steps, clients, strict=True)]
+        with working(work) as raise_errors:
+            goal = scaled(100, soak=20_000)
+            kill_and_freeze(cluster, cluster.replicas_of("shared"), progress, goal)
+        clients[0].wait_converged()
+
+        assert {*iter(clients[0].as_json().hash("shared"))} == set(added) - removed
+        assert [cart.key for cart in refilled if cart != {"figs": 2}] == []
 
 
 @pytest.mark.parametrize("checkout", long_except(["discard", "delete"], "discard"))

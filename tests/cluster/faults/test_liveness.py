@@ -21,6 +21,7 @@ from kvclient.testing import Cluster
 from kvnode.cli.main import main
 from tests.support.processes.nodes import NO_SUSPICION, environment, until
 from tests.support.scale import scaled, soak_bound
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -219,7 +220,7 @@ def test_peers_route_around_a_stopping_node_before_it_exits() -> None:
             ]
 
 
-@pytest.mark.parametrize("fault", ["pause", "isolate"])
+@pytest.mark.parametrize("fault", long_except(["pause", "isolate"], "isolate"))
 def test_status_shows_a_paused_or_isolated_node_as_suspect(
     kit: Cluster, capfd: pytest.CaptureFixture[str], fault: str
 ) -> None:

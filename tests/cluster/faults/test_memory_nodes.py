@@ -61,7 +61,7 @@ def test_a_rolling_restart_under_load_loses_no_key_and_writes_none_to_a_file():
         cluster.kill(*cluster.ids, signal=SIGTERM)
         files = {path: path.read_bytes() for path in cluster.directory.glob("n?/**/*")}
         assert {path.name for path in files} == {
-            "begun", "clean-stop", "identity.json", "lock", "memory-state", "node.log",
+            "alarms", "begun", "clean-stop", "identity.json", "lock", "memory-state", "node.log",
         }  # fmt: skip
         for form in (SECRET, SECRET.hex().encode()):
             assert [path for path, content in files.items() if form in content] == []

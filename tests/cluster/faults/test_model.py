@@ -128,7 +128,7 @@ def test_groups_merge_and_split_under_faults_in_agreement_with_the_model(tmp_pat
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not is_soak(), reason="more seeds run in `python -m tests.soak model`")
+@pytest.mark.skipif(not is_soak(), reason="runs only in `python -m tests.soak model`")
 def test_consecutive_seeds_agree_with_the_model(tmp_path, seed):
     """Two fixed seeds, then fresh seeds for half an hour, some with users, regions or groups."""
     runner = Runner(shrink_s=600)

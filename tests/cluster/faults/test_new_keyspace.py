@@ -10,13 +10,16 @@ from kvproto import kv_pb2 as pb
 from tests.support.processes.cluster_state import wait_noticed
 from tests.support.processes.nodes import until
 from tests.support.scale import scaled
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
 
 def restore(db, keyspace, entry):
     request = pb.RestoreRequest(keyspace=keyspace, entries=[entry])
-    db._connection.call(lambda cluster, left_s: restore_page(cluster, request, left_s), None)
+    db._connection.call(
+        lambda cluster, left_s: restore_page(cluster, request, left_s), None, name="restore"
+    )
 
 
 def test_a_new_keyspace_is_usable_while_a_node_is_cut_off():
@@ -66,7 +69,7 @@ def flush(db, cluster):
         connection.flushdb()
 
 
-@pytest.mark.parametrize("replace", [recreate, flush])
+@pytest.mark.parametrize("replace", long_except([recreate, flush], recreate))
 def test_a_node_that_has_missed_a_drop_or_flush_does_not_serve_the_old_data(replace):
     names = [f"k{number}" for number in range(scaled(10, soak=200))]
     with Cluster(3) as cluster, cluster.client(timeout=30) as db, cluster.client() as admin:

@@ -16,7 +16,6 @@ pytestmark = pytest.mark.slow
 KEYS = [f"key{number}" for number in range(200)]
 
 
-@pytest.mark.long
 def test_running_client_reads_the_older_data_after_all_nodes_are_restored(
     cluster: Callable[..., Nodes],
 ) -> None:

@@ -1,4 +1,4 @@
-"""What `/ready`, `status --check` and `wait-converged` promise to a script."""
+"""What `/ready`, `/available`, `status --check` and `wait-converged` promise to a script."""
 
 import itertools
 import shutil
@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from kvclient.testing import Cluster
 from tests.support.processes.nodes import until
 
 DATA = {f"key:{number}": bytes([number]) * 10_000 for number in range(200)}
@@ -43,6 +44,36 @@ def test_a_node_with_an_empty_disk_serves_but_is_not_ready_before_its_refill(clu
     await_ready(nodes)
     assert nodes.status("n3").records == len(DATA) + 1
     assert nodes.run("status", "--can-stop", "n1")[0] == 0
+
+
+def await_available(cluster, *expected):
+    def available():
+        return tuple(name for name in cluster.running if cluster.metric(name, "available"))
+
+    until(lambda: available() == expected, what=f"the availability of only {expected}")
+
+
+def test_a_node_without_its_quorums_is_ready_but_not_available(cluster):
+    nodes = cluster()
+    await_ready(nodes)
+    nodes.kill("n3")
+    until(lambda: nodes.peers_up("n1") == {"n2"})
+    assert nodes.page("n1", "/available") == (200, "ok\n")
+    nodes.kill("n2")
+    until(lambda: nodes.page("n1", "/available")[0] == 503)
+    assert "n2 and n3" in nodes.page("n1", "/available")[1]
+    assert nodes.page("n1", "/ready")[0] == 200
+    nodes.start("n2")
+    until(lambda: nodes.page("n1", "/available")[0] == 200)
+
+
+@pytest.mark.slow
+def test_the_larger_side_of_a_network_partition_stays_available():
+    with Cluster(5) as cluster:
+        cluster.partition([["n1", "n2"], ["n3", "n4", "n5"]])
+        await_available(cluster, "n3", "n4", "n5")
+        cluster.isolate("n5")
+        await_available(cluster, "n1", "n2", "n3", "n4")
 
 
 @pytest.mark.slow

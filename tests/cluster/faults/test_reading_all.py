@@ -32,6 +32,7 @@ from tests.support.measurements import report_measurements
 from tests.support.processes import tripwire
 from tests.support.processes.nodes import environment, until
 from tests.support.scale import is_soak, lasting, scaled, soak_bound
+from tests.support.tiers import long_except
 from tests.support.workloads.pressure import Pressure, Tally, worked_s
 
 pytestmark = pytest.mark.slow
@@ -92,9 +93,8 @@ def out(tmp_path: Path) -> Iterator[Path]:
         yield Path(folder) / "out"
 
 
-@pytest.mark.long
 @pytest.mark.timeout(3_000)
-@pytest.mark.parametrize("what", COMMANDS)
+@pytest.mark.parametrize("what", long_except(COMMANDS, "backup"))
 def test_every_key_is_returned_once_with_one_node_killed_and_one_paused(
     filled: tuple[Cluster, int], out: Path, what: str
 ) -> None:

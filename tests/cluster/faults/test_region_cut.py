@@ -101,7 +101,6 @@ def check_contents(space, rounds):
     assert all(space.get(f"film-{region}") == FILMS[region] for region in REGIONS)
 
 
-@pytest.mark.long
 def test_no_local_operation_fails_during_a_cut_and_the_regions_agree_afterwards(tmp_path):
     half_s = lasting(2, soak_s=300) / 2
     with (

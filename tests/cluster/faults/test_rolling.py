@@ -16,6 +16,7 @@ from kvclient.testing.workloads import KEYSPACES, Load
 from tests.support.measurements import report_measurements
 from tests.support.scale import is_soak, lasting, scaled, soak_bound
 from tests.support.seeds import derive, run_seed
+from tests.support.tiers import long_except
 from tests.support.workloads.trials import run_trial
 
 pytestmark = pytest.mark.slow
@@ -25,13 +26,13 @@ _WORST_MS = 1_000
 
 
 KINDS = ["kill", "pause"]
-"""The faults that CI runs. There, test_cut_off.py covers network partitions and one-way cuts."""
+"""The faults outside a soak. There, test_cut_off.py covers network partitions and one-way cuts."""
 if is_soak():
     KINDS += ["cut", "isolate", "halves", "bridge", "ring"]
 
 
 @pytest.mark.timeout(1_800)
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", long_except(KINDS, "kill"))
 def test_rolling_faults_fail_no_operation_and_lose_no_data(kind: str) -> None:
     seed = derive(run_seed(), f"rolling {kind}")
     seconds = lasting(6, soak_s=600)

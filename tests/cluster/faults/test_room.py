@@ -38,7 +38,6 @@ def fill(client: kvclient.Client, number: int) -> list[str]:
     return keys
 
 
-@pytest.mark.long
 @pytest.mark.root
 def test_deleting_all_keys_frees_a_full_disk(cluster: Cluster) -> None:
     nodes = cluster(3, start=False, settings=_SETTINGS)

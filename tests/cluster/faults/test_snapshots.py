@@ -16,6 +16,7 @@ from tests.support.processes.nodes import until
 from tests.support.processes.outages import BRISK, VICTIM, Recovery, Rig, rig_for
 from tests.support.processes.raw_puts import count_briefly
 from tests.support.scale import scaled
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -61,8 +62,7 @@ def is_ready(rig: Rig) -> bool:
         return connection.getresponse().status == 200
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("state", ["running", "stopped"])
+@pytest.mark.parametrize("state", long_except(["running", "stopped"], "running"))
 def test_snapshot_brings_no_deleted_data_back(tmp_path: Path, state: str) -> None:
     lowered = {"kvnode.core.constants.CRDT_TOMBSTONE_MS": 0}
     with rig_for(tmp_path, Recovery.ANTI_ENTROPY, lowered=lowered, limits=LIMITS) as rig:
@@ -88,7 +88,6 @@ def test_snapshot_brings_no_deleted_data_back(tmp_path: Path, state: str) -> Non
         check_reads(rig)
 
 
-@pytest.mark.long
 def test_refilled_node_ignores_its_older_run_in_a_peers_snapshot(tmp_path: Path) -> None:
     with rig_for(tmp_path, Recovery.ANTI_ENTROPY, limits=LIMITS) as rig:
         cluster, folder = rig.cluster, rig.cluster.node(VICTIM).folder

@@ -17,6 +17,7 @@ import ssl
 import subprocess
 import sys
 import tomllib
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import NamedTuple
@@ -164,10 +165,26 @@ def deployment(tmp_path_factory):
         yield made
 
 
-def test_the_upgrade_loop_applies_and_awaits_every_node(tmp_path):
+def test_the_upgrade_loop_waits_for_a_dead_node_and_then_updates_every_node(tmp_path, cluster):
     shutil.copy(DOCS / "deploy/kubernetes-node.yaml", tmp_path)
     (tmp_path / "created").mkdir()
-    run_script(block("operate/upgrades.md", "Kubernetes", "sh"), tmp_path)
+    nodes = cluster()
+    nodes.kill("n3")
+    # The mock of `sleep` reports that the loop waits, and returns once n3 is back.
+    script = f"""
+export KVNODE_URL=kvnode://{nodes.node("n1").address}
+sleep() {{ touch waits; until [ -e repaired ]; do command sleep 0.05; done; }}
+{block("operate/upgrades.md", "Kubernetes", "sh")}"""
+    with ThreadPoolExecutor(1) as pool:
+        loop = pool.submit(run_script, script, tmp_path)
+        try:
+            until(lambda: (tmp_path / "waits").exists() or loop.done(), what="the first check")
+            is_untouched = not (tmp_path / "created/objects.yaml").exists()
+            nodes.start("n3")
+        finally:
+            (tmp_path / "repaired").touch()
+    loop.result()
+    assert is_untouched, "n1 was stopped while n3 was dead"
     objects = yaml.safe_load_all((tmp_path / "created/objects.yaml").read_text())
     applied = [each for each in objects if each["kind"] == "StatefulSet"]
     assert [node_of(each) for each in applied] == ["n1", "n2", "n3"]

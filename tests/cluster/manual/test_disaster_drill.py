@@ -154,7 +154,6 @@ def interrupt_restore(cluster, folder, snapshot):
     return output
 
 
-@pytest.mark.long
 def test_a_destroyed_cluster_is_restored_completely_despite_an_interruption(drill):
     cluster, folder = drill.cluster, drill.folder
     run(cluster, "backup", folder, "--keep", 1)  # The nightly job already runs on the new cluster.

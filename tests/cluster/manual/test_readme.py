@@ -161,7 +161,6 @@ class Terminal:
         self.process.communicate()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("page", ["README.md", "docs/start/tutorial.md"])
 def test_commands_print_what_the_page_shows(page: str, clone: Path, base: int) -> None:
     first, second = Terminal(clone), Terminal(clone)

@@ -17,7 +17,7 @@ from kvnode.core.versions.record import decode
 from kvnode.lifecycle import cluster_key
 from kvnode.storage.engine import open_read_only
 from kvnode.storage.port import scan_all
-from tests.support.processes.nodes import Nodes, environment, finished, free_base
+from tests.support.processes.nodes import Nodes, environment, finished, free_base, until
 
 pytestmark = pytest.mark.slow
 
@@ -51,9 +51,11 @@ def check(nodes: Nodes, text: str, *names: str) -> None:
         assert client.get_many(_KEYS) == [f"{text} {key}".encode() for key in _KEYS]
 
 
-def serving(nodes: Nodes, *words: str, port: int) -> subprocess.Popen[str]:
+def serving(
+    nodes: Nodes, *words: str, port: int, file: str = "cluster.toml"
+) -> subprocess.Popen[str]:
     """Start n3 on the copied data directory, on another port."""
-    config = nodes.local.directory / "cluster.toml"
+    config = nodes.local.directory / file
     options = ("--node", "n3", "--config", config, "--data", duplicate(nodes))
     return subprocess.Popen(
         [
@@ -145,16 +147,55 @@ def test_node_restored_in_place_starts_unproven_and_never_reuses_a_dot(
     fill(nodes, "latest", "n3")
     check(nodes, "latest")
     nodes.kill()
+    require_unique_dots(nodes, "lost", "duplicate")
+
+
+def test_original_returns_after_its_copy_ran_at_another_address(nodes: Nodes) -> None:
+    port, home = free_base(1), nodes.node("n3").address
+    config = (nodes.local.directory / "cluster.toml").read_text()
+    (nodes.local.directory / "copy.toml").write_text(config.replace(home, f"127.0.0.1:{port}"))
+
+    def listed_address() -> str:
+        with nodes.client("n1") as client:
+            return next(x.address for x in client.topology.members if x.id == "n3")
+
+    with finished(serving(nodes, "--log", "none", port=port, file="copy.toml")) as copy:
+        until(lambda: listed_address() != home, what="the move to the copy")
+        nodes.stop("n2")  # From now on, only n1 and the copy acknowledge writes.
+        with nodes.client("n1") as client:
+            client.put("deleted", b"v")
+            client.delete("deleted")
+        fill(nodes, "with the copy", "n1")
+        copy.terminate()
+        copy.communicate(timeout=30)
+    nodes.start("n2")  # It must remember the original's place across its restart.
+    nodes.start("n3")
+    assert "store_is_older" in nodes.log("n3")
+    until(lambda: listed_address() == home, what="the move back")
+    check(nodes, "with the copy", "n3")
+    until(lambda: nodes.page("n3", "/ready")[0] == 200, what="catching up")
+    nodes.kill("n1", "n2")
+    with nodes.client("n3") as client:
+        expected = [f"with the copy {key}".encode() for key in _KEYS]
+        assert client.get_many([*_KEYS, "deleted"], r=1) == [*expected, None]
+    nodes.start("n1")
+    fill(nodes, "latest", "n3")
+    check(nodes, "latest", "n3")
+    nodes.kill("n3")
+    assert f"{nodes.node('n3').folder} (restart counter" in refused(nodes), "the copy stays out"
+    nodes.kill("n1")
+    require_unique_dots(nodes, "duplicate")
+
+
+def require_unique_dots(nodes: Nodes, *copies: str) -> None:
+    """Check that no dot names two versions, in the stopped nodes and in copied directories."""
     payloads: dict[tuple[int, int, int], set[tuple[StorageKey, int]]] = {}
-    folders = [*map(nodes.store, nodes.ids), *(nodes.local.directory / n / "store" for n in _LOST)]
-    for folder in folders:
+    copied = (nodes.local.directory / name / "store" for name in copies)
+    for folder in (*map(nodes.store, nodes.ids), *copied):
         for partition, actor, counter, what in dots(folder):
             payloads.setdefault((partition, actor, counter), set()).add(what)
-    assert len(payloads) >= 3 * len(_KEYS)
+    assert len(payloads) >= (1 + len(copies)) * len(_KEYS)
     assert [dot for dot, named in payloads.items() if len(named) > 1] == []
-
-
-_LOST = ("lost", "duplicate")
 
 
 def dots(store: Path) -> Iterator[tuple[int, int, int, tuple[StorageKey, int]]]:

@@ -18,6 +18,7 @@ from kvclient._transport import node_stream
 from kvclient.testing import Cluster
 from kvnode.cli.cluster.local import LocalCluster
 from tests.support.processes.nodes import finished, free_base, until, wait_for_topology
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -64,7 +65,7 @@ def test_idle_and_busy_clients_follow_the_replacement_of_all_nodes():
                 assert {*addresses(db)} == {"n4", "n5", "n6"}
 
 
-@pytest.mark.parametrize("is_traded", [True, False], ids=["traded", "new"])
+@pytest.mark.parametrize("is_traded", long_except([True, False], True), ids=["traded", "new"])
 @pytest.mark.parametrize("has_changed", [False, True], ids=["first epoch", "later epoch"])
 def test_an_idle_client_follows_all_nodes_to_other_addresses(cluster, is_traded, has_changed):
     nodes, base = cluster(), free_base(3)
@@ -136,6 +137,7 @@ def test_no_call_fails_behind_a_proxy_with_an_idle_timeout(
 ):
     monkeypatch.setattr(node_stream, "KEEPALIVE_S", keepalive_s)
     monkeypatch.setattr(node_stream, "dial", dial := Mock(wraps=node_stream.dial))
+    bounds = kvclient.Bounds(silence_ms=5_000)  # A busy client also pings after this much silence.
     nodes, hidden = cluster(1, start=False), f"127.0.0.1:{free_base(1)}"
     node, settings, large = nodes.node("n1"), tmp_path / "haproxy.cfg", bytes(400_000)
     settings.write_text(
@@ -146,7 +148,7 @@ def test_no_call_fails_behind_a_proxy_with_an_idle_timeout(
     with (
         finished(subprocess.Popen(["haproxy", "-db", "-f", settings])),
         finished(nodes.command("serve", "--node", "n1", "--listen", hidden, *files)),
-        kvclient.Client(node.address, timeout=30) as db,
+        kvclient.Client(node.address, timeout=30, bounds=bounds) as db,
     ):
         db.put_many([*DATA.items(), ("large", large)])
         check_all_kinds_of_calls(db)

@@ -14,7 +14,6 @@ from tests.support.workloads import typed_data
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.long
 def test_typed_keys_survive_rebalancing_a_restore_and_an_import(tmp_path):
     size = scaled(100, soak=30_000)
     with Cluster(3, links=False, newcomers=1) as cluster, cluster.client(timeout=120) as db:

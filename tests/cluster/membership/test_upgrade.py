@@ -39,6 +39,7 @@ from tests.support.processes.operator import Operator, three_nodes
 from tests.support.processes.releases import RELEASES, TODAY, Tree, unpack
 from tests.support.processes.upgrade_client import KEYS
 from tests.support.scale import is_soak
+from tests.support.tiers import long_except
 from tests.support.workloads.unique_keys import writing_unique_keys
 
 pytestmark = pytest.mark.slow
@@ -103,9 +104,11 @@ def check_today(nodes: Nodes, kinds: Sequence[str]) -> None:
 
 
 @contextmanager
-def working_client(nodes: Nodes | Operator, tree: Tree, prefix: str) -> Iterator[None]:
-    """Keep a client of that version writing and reading. None of its operations may fail."""
-    pipe, command = subprocess.PIPE, tree.client(nodes.seeds, "work", prefix)
+def working_client(
+    nodes: Nodes | Operator, tree: Tree, prefix: str, action: str = "work"
+) -> Iterator[list[str]]:
+    """Keep a client of that version working. The list receives its output at the end."""
+    pipe, command = subprocess.PIPE, tree.client(nodes.seeds, action, prefix)
     process = subprocess.Popen(
         command, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True
     )
@@ -113,9 +116,10 @@ def working_client(nodes: Nodes | Operator, tree: Tree, prefix: str) -> Iterator
         assert process.stdout is not None
         first_line = process.stdout.readline()
         assert first_line == "started\n", first_line + process.stdout.read()
-        yield
+        yield (lines := [])
         output, _ = process.communicate("", timeout=60)
         assert process.returncode == 0, output
+        lines += output.splitlines()
 
 
 def start_upgraded(nodes: Nodes, name: str) -> None:
@@ -199,7 +203,50 @@ def test_the_latest_release_is_upgraded_on_separate_machines(trees: Trees, tmp_p
         assert not any("Traceback" in operator.log(node) for node in expected)
 
 
-@pytest.mark.parametrize("name", EARLIER)
+@pytest.mark.long
+def test_old_and_new_clients_share_typed_keys_through_an_upgrade_and_a_downgrade(
+    released: Released, trees: Trees
+) -> None:
+    nodes = released(LATEST)
+    old = nodes.local
+    with (
+        working_client(nodes, trees(LATEST), "old", "share") as of_old,
+        working_client(nodes, TODAY, "new", "share") as of_new,
+        nodes.client(timeout=20) as db,
+    ):
+
+        def turns() -> int:
+            return int(db.hash("shared counts").get("turns") or 0)
+
+        for local in (LocalCluster(old.directory), old):
+            for node in nodes.ids:
+                nodes.stop(node)
+                nodes.local = local
+                nodes.start(node)
+                nodes.wait_linked()
+                goal = turns() + 20
+                until(lambda goal=goal: turns() >= goal, what="calls on the mixed cluster")
+    assert {*versions(nodes).values()} == {RELEASES[LATEST].reports}
+    done = {"old": json.loads(of_old[-1]), "new": json.loads(of_new[-1])}
+    pushed, popped = (
+        [job.encode() for each in done.values() for job in each[what]]
+        for what in ("pushed", "popped")
+    )
+    uncertain, increments = (sum(x[n] for x in done.values()) for n in ("uncertain", "increments"))
+    print(f"{len(pushed)} pushes, {increments} increments, {uncertain} uncertain calls")
+    with nodes.client(timeout=20) as db:
+        last = {f"{prefix}{each['turns']}".encode() for prefix, each in done.items()}
+        for handle in (db.hash("shared cart"), db.set("shared tags")):
+            assert {*handle} == last
+        assert {*dict(db.sorted_set("shared ranks").items())} == last
+        assert 0 <= int(db.hash("shared counts")["turns"]) - increments <= uncertain
+        jobs = [*popped, *db.list("shared jobs")]
+    assert len(jobs) == len({*jobs})
+    assert len({*pushed} ^ {*jobs}) <= uncertain
+    assert_no_node_crashed(nodes)
+
+
+@pytest.mark.parametrize("name", long_except(EARLIER, EARLIER[0], EARLIER[-1]))
 def test_a_rolling_upgrade_keeps_all_data_and_serves_old_and_new_clients(
     name: str, released: Released, trees: Trees, tmp_path: Path
 ) -> None:

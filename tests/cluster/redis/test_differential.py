@@ -23,7 +23,6 @@ EXTRA_SEQUENCES = 20
 """The test goes on until every data command has succeeded once, for up to this many sequences."""
 
 
-@pytest.mark.long
 def test_random_commands_get_the_replies_that_redis_gives(trio, tmp_path, rng):
     if shutil.which("redis-server") is None:
         pytest.skip("needs redis-server: apt-get install redis-server")

@@ -18,6 +18,7 @@ from tests.support.clients.resp import Error, RespClient
 from tests.support.measurements import report_measurements
 from tests.support.processes.nodes import NO_SUSPICION, until
 from tests.support.scale import is_soak, lasting, scaled, soak_bound
+from tests.support.tiers import long_except
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3_000)]
 
@@ -62,7 +63,7 @@ def home_of(nodes, key):
     return max(nodes.ids, key=lambda name: nodes.metric(name, "conditional_accepts") - before[name])
 
 
-@pytest.mark.parametrize("command", ["BRPOP", "BLMOVE"])
+@pytest.mark.parametrize("command", long_except(["BRPOP", "BLMOVE"], "BLMOVE"))
 def test_every_job_reaches_one_worker_while_the_home_is_killed(nodes, command):
     key, count, done = f"jobs:{command}", scaled(60, soak=4_000), Event()
     home = home_of(nodes, key)
@@ -184,7 +185,7 @@ def median_ms(connections, rounds):
 
 def test_a_used_queue_is_as_fast_as_a_new_one_and_leaves_nothing_behind(cluster):
     if not is_soak():
-        pytest.skip("only in a soak; the unit tests check which entries the commands read")
+        pytest.skip("runs only in a soak; unit tests check which entries the commands read")
     nodes, count = cluster(3, settings=NO_SUSPICION + QUICK_CLEANUP), lasting(400, soak_s=200_000)
 
     def most(metric):

@@ -92,7 +92,6 @@ def assert_merged(found, in_doubt):
     }
 
 
-@pytest.mark.long
 def test_writes_on_both_sides_merge_and_deleted_members_stay_deleted():
     with Cluster(4, settings=SETTINGS) as cluster, ExitStack() as stack:
         cluster.wait_linked()

@@ -90,7 +90,6 @@ def writing(cluster: Cluster) -> Iterator[list[str]]:
         assert {key.decode() for key in db.keys("k")} == set(written)
 
 
-@pytest.mark.long
 def test_renewal_rotation_and_a_move_to_an_own_authority_lose_no_write(tmp_path):
     own = OwnAuthority(tmp_path / "own")
     with Machines(3, links=False, is_secured=True) as cluster, writing(cluster) as written:

@@ -290,17 +290,15 @@ def test_a_retry_succeeds_after_its_change_has_removed_the_callers_right(secured
 
 @pytest.mark.parametrize(
     "words",
-    [
-        ("why-not-reaped", "k"),
-        ("conflicts",),
-        ("repair",),
-        ("wait-converged",),
-        ("remove", "n3", "--yes"),
-    ],
-    ids=" ".join,
+    long_except(
+        ["why-not-reaped k", "conflicts", "repair", "compact", "wait-converged", "remove n3 --yes"],
+        "repair",
+        "wait-converged",
+        "remove n3 --yes",
+    ),
 )
 def test_the_command_reports_a_denial_as_one(secured, words):
-    status, output = run_as(secured, "idle", TODAY.kvnode(*words))
+    status, output = run_as(secured, "idle", TODAY.kvnode(*words.split()))
     assert status == 1
     assert output.startswith("kvnode: permission denied: idle may not"), output
 

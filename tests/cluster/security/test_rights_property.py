@@ -246,7 +246,11 @@ class Requests:
             "ChangeTopology": self._change,
             "PlanTopology": self._change,
             **dict.fromkeys(("GetTopology", "GetStatus", "GetHints", "GetRepair"), empty(True)),
-            **dict.fromkeys(("ListUsers", "StartRepair", "CancelRepair"), empty(False)),
+            "GetCompaction": empty(True),
+            **dict.fromkeys(
+                ("ListUsers", "StartRepair", "CancelRepair", "StartCompaction"), empty(False)
+            ),
+            "AcceptLoss": empty(False),
             **dict.fromkeys(("GetWork", "Link", "Bulk"), empty(False)),
             **dict.fromkeys(("Health/Check", "Health/List", "Health/Watch"), empty(None)),
             "ServerReflection/ServerReflectionInfo": lambda: Call(

@@ -1,4 +1,4 @@
-"""Steps on hashes, sets, sorted sets, lists and HyperLogLogs, through the Redis protocol."""
+"""Steps on hashes, sets, sorted sets, lists and HyperLogLogs, mostly through the Redis protocol."""
 
 from __future__ import annotations
 
@@ -205,6 +205,37 @@ class TypedDelete(TypedWrite):
             model.typed[self.keyspace][key] = TypedKey({} if is_exact else None, time.time())
 
         self.write(world, node, ("PEXPIRE", key, _BRIEF_MS) if expires else ("DEL", key), rule)
+        compare_typed_key(world, node, self.keyspace, key)
+
+
+@step(per_round=4, is_interleaved=True)
+class HashIncrementWithTtl(TypedWrite):
+    """Increments a field with the Python client, with a long TTL, or one that it waits for."""
+
+    key: str = KEYS[0]
+    expires: bool = False
+
+    @classmethod
+    def draw(cls, rng, layout):
+        return cls(**_draw_key(rng, layout, KEYS[:1]), expires=rng.random() < 0.5)
+
+    def run_on(self, world, node):
+        model, key, before = world.model, self.key_bytes, self.known(world)
+        changes = {b"m6": b"%d" % (int((before.contents or {}).get(b"m6", 0)) + 1)}
+        if self.expires:
+            changes = dict.fromkeys([*changes, *(before.contents or {})])
+        ttl = _BRIEF_MS / 1_000 if self.expires else 86_400
+
+        def increment(keyspace, timeout):
+            return keyspace.hash(key).incr(b"m6", ttl=ttl, timeout=timeout)
+
+        def rule(_, attempt):
+            time.sleep(self.expires * 2 * ttl)
+            is_exact = attempt.is_acknowledged and model.is_typed_write_exact(self.keyspace)
+            after = after_write(self.known(world), changes, time.time(), is_exact=is_exact)
+            model.typed[self.keyspace][key] = after
+
+        world.caller.write("a", self.place, increment, rule)
         compare_typed_key(world, node, self.keyspace, key)
 
 

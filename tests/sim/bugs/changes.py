@@ -14,7 +14,7 @@ from kvnode.core.messages.events import (
     NodeNumber,
 )
 from kvnode.core.replica.record_store import RecordStore
-from kvnode.core.requests.quorum import write_coordinator, write_op
+from kvnode.core.requests.quorum import write_acks, write_coordinator, write_op
 from kvnode.core.requests.quorum.operations import Operations
 from kvnode.core.ring.ballots import NO_ROUND, Ballot
 from kvnode.core.ring.quorums import Quorums, lacking
@@ -32,7 +32,7 @@ def _pending_replicas_ignored() -> Sequence[Place]:
     def broken(rows: Quorums, slots: Collection[NodeNumber]) -> int:
         return lacking(rows[:1], slots)
 
-    return [(module, "lacking", broken) for module in (write_op, write_coordinator)]
+    return [(module, "lacking", broken) for module in (write_acks, write_op, write_coordinator)]
 
 
 @mutant("responses counted under an old topology", breaks="1-a-slot-counts-once", seed=66)

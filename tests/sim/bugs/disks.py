@@ -29,7 +29,6 @@ from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.core.writes import increment, put
 from kvnode.lifecycle import store_completeness
 from kvnode.runtime.peers.identity import NodeIdentity
-from kvnode.storage import rebuild
 from kvnode.storage.port import Engine
 from tests.sim.bugs.planted import Place, everywhere, mutant
 from tests.sim.world import disk
@@ -112,7 +111,7 @@ def _never_unproven() -> Sequence[Place]:
     """A node whose store was restored, wiped or damaged does not mark its partitions as possibly
     missing writes (unproven).
     """
-    return [(Replica, "mark_unproven", lambda self, partitions: None)]
+    return [(Replica, "mark_unproven", lambda self, partitions, damage=None: None)]
 
 
 @mutant("an unproven replica counts towards r", breaks="5-unproven-says-so", seed=2)
@@ -139,9 +138,8 @@ def _node_clock_kept() -> Sequence[Place]:
         if family is not Family.FLOORS:
             delete(self, family, key)
 
-    copied = (rebuild, "_COPIED", (*rebuild._COPIED, Family.FLOORS))
     dropped = (NodeClock, "drop", lambda self, partition, keep=None: None)
-    return [copied, dropped, (WriteBatch, "delete", broken)]
+    return [dropped, (WriteBatch, "delete", broken)]
 
 
 @mutant("an unknown incarnation ignored", breaks="5-lost-life-is-doubted", seed=5)

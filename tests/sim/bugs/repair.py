@@ -192,7 +192,7 @@ def _replica_and_fallback_both_count() -> Sequence[Place]:
     """
 
     def broken(self: WriteOp) -> bool:
-        counted = [n for n in self.acked if not (self._merges and n == self._merging_at)]
+        counted = [node for node in self.acks.acked if node != self.acks.merging]
         return len(counted) >= self.writes[0].w
 
     return [(WriteOp, "is_met", broken)]

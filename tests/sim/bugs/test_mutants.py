@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from kvnode.core import constants
 from kvnode.core.requests.quorum.write_op import WriteOp
 from kvnode.core.versions import dvvset, merge
 from tests.sim import mutants
@@ -55,7 +56,7 @@ def test_mutant_is_relevant_only_if_a_function_that_it_replaces_is_called() -> N
 
 
 def test_mutant_that_replaces_a_non_function_is_always_relevant() -> None:
-    bug = MUTANTS["node clock kept after records were lost"]
+    bug = Mutant("another constant", "nothing", lambda: [(constants, "PAGE_KEYS", 1)])
     with noted([bug]) as matter:
         assert matter == {bug.name}
 

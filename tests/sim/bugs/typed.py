@@ -135,9 +135,9 @@ def _keeps_members_under_a_plain_delete():
 def _writes_the_member_first():
     """ZADD writes a member before its index entry."""
 
-    def reversed_order(key, entries, values, stamp):
+    def reversed_order(key, new, values, stamp, entries):
         further = yield from writes._write_and_read_bounds(key, values, stamp, entries)
-        yield from write_all([key.writing(each, b"", stamp) for each in entries])
+        yield from write_all([key.writing(each, b"", stamp) for each in new])
         return further
 
     return [(writes, "_write_in_order", reversed_order)]

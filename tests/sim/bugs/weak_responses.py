@@ -8,14 +8,14 @@ from kvnode.core.jobs.rejoin.contact import ContactCheck
 from kvnode.core.requests.hint_relay import HintRelay
 from kvnode.core.requests.quorum.read import ReadOp
 from kvnode.core.requests.quorum.replies import ReadReplies
-from kvnode.core.requests.quorum.write_op import WriteOp
+from kvnode.core.requests.quorum.write_acks import WriteAcks
 from tests.sim.bugs.planted import Place, mutant
 
 
 @mutant("a weak acknowledgement counts at once", breaks="5-read-is-current")
 def _acknowledgement() -> Sequence[Place]:
     """A hint completes a write's quorum although a healthy replica has yet to respond."""
-    return [(WriteOp, "weak_quorums", lambda self: [])]
+    return [(WriteAcks, "weak_quorums", lambda self: [])]
 
 
 @mutant("a replica that is behind counts at once", breaks="5-read-is-current")

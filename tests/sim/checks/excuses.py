@@ -1,9 +1,9 @@
 """The anomalies that the checker accepts, by name, and how often each one was needed.
 
 Each excuse is one exception in docs/guarantees.md, under the same name, and
-tests/sim/checks/test_guarantees.py keeps the two lists equal. The docstrings here add the exact
-conditions that the page leaves out. A rule is first checked with no excuse at all. An excuse is
-counted only if the rule fails without it and holds with it.
+tests/sim/checks/test_guarantees.py keeps the two lists equal. Their exact conditions are in
+docs/internals/exceptions.md, and the docstrings here add further details. A rule is first checked
+with no excuse at all. An excuse is counted only if the rule fails without it and holds with it.
 
 A rule takes the set of granted excuses and applies each one only under its own conditions.
 Granting more excuses must never produce a violation that fewer excuses did not.

@@ -36,12 +36,18 @@ AVAILABILITY = sorted(
 SECOND_US = 1_000_000
 
 
-def test_the_page_lists_exactly_the_excuses_of_the_checker_each_with_cause_and_remedy():
+def test_the_page_lists_exactly_the_excuses_of_the_checker_each_with_symptom_and_remedy():
     rows = [line for line in EXCEPTIONS.splitlines() if line.startswith("| ")]
     row = re.compile(r'\| <a id="(.+)"></a>\1 \| [^|]+ \| [^|]+ \|')
     found = [row.fullmatch(line) for line in rows if not line.startswith("| exception |")]
     assert all(found)
     assert sorted(match[1] for match in found) == sorted(Excuse)
+
+
+def test_the_internals_have_the_exact_conditions_of_each_exception_in_the_same_order():
+    conditions = (DOCS / "internals/exceptions.md").read_text()
+    explained = re.findall(r"^\| \[(.+?)\]\(../guarantees.md#\1\) \| \S", conditions, re.MULTILINE)
+    assert explained == re.findall(r'<a id="(.+?)">', EXCEPTIONS)
 
 
 def test_the_page_counts_its_exceptions_and_single_faults_get_none_that_needs_several():

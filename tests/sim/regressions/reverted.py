@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from kvnode.core.jobs.integrity import recovery
-from kvnode.lifecycle import startup
+from kvnode.core.jobs.integrity.rollback import RollbackCheck
 from tests.sim.bugs.planted import Place
 
 
 def uncovered_records_are_served() -> list[Place]:
-    return [(startup, "UNCHECKED", b"never stored")]
+    return [(RollbackCheck, "begin", lambda self, partitions=None: None)]
 
 
 def recovery_waits_for_damaged_replicas() -> list[Place]:

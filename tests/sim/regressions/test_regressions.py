@@ -28,6 +28,7 @@ from kvnode.core.replica.tombstones import ReapedRecord
 from kvnode.core.requests.quorum.admission import Admission, AdmissionDecision
 from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.requests.quorum.read import Effects, Phase, ReadOp
+from kvnode.core.requests.quorum.replication import Replication
 from kvnode.core.requests.quorum.replies import ReadReplies
 from kvnode.core.requests.quorum.write_coordinator import WriteCoordinator
 from kvnode.core.tasks.steps import Sleep, Steps
@@ -202,7 +203,12 @@ def _a_node_is_proven_where_it_is_no_replica() -> list[Place]:
     return [(UnprovenPartitions, "is_proven", lambda self, each: each not in self.unproven)]
 
 
+def _a_coordinator_that_is_behind_counts_at_once() -> list[Place]:
+    return [(Replication, "_needs_hinted_writes", lambda self, op: False)]
+
+
 BEFORE: dict[str, Callable[[], Sequence[Place]]] = {
+    "an-increment-follows-a-hinted-one": _a_coordinator_that_is_behind_counts_at_once,
     "a-wiped-node-has-an-outdated-topology": _a_node_is_proven_where_it_is_no_replica,
     "a-stored-promise-is-damaged": MUTANTS["durable"].places,
     "a-burst-between-regions-without-retries": _finished_operations_keep_their_slots,

@@ -10,6 +10,7 @@ from kvnode.core.ring.changes import CreateKeyspace, DropKeyspace
 from kvnode.runtime.peers.topology_installer import TOPOLOGY
 from kvnode.storage.port import Position
 from tests.sim.scenarios.clusters import S, epochs, idle_cluster_of
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -39,7 +40,7 @@ def test_topology_changes_with_a_minority_down_which_catches_up_on_restart(
     assert epochs(cluster) == {2}
 
 
-@pytest.mark.parametrize("after_ms", [0, 1, 2, 3, 5, 8, 13])
+@pytest.mark.parametrize("after_ms", long_except([0, 1, 2, 3, 5, 8, 13], 0, 2, 5))
 def test_change_retried_after_its_proposer_is_killed_is_applied_once(
     seed: int, after_ms: int
 ) -> None:

@@ -12,6 +12,7 @@ from kvnode.core.ring.membership import ReplaceNode, SteerTransfers, TransferAct
 from tests.sim.checks.history import OK
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
+from tests.support.tiers import long_except
 
 S = 1_000_000
 KEY = b"k"
@@ -25,7 +26,7 @@ def cluster_of(seed: int, nodes: int = 3) -> Cluster:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("count", [1, 2, 4, 7])
+@pytest.mark.parametrize("count", long_except([1, 2, 4, 7], 1, 4))
 def test_nodes_only_added_to_cluster_toml_do_not_serve_and_report_why(
     seed: int, count: int
 ) -> None:

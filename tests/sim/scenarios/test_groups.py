@@ -27,8 +27,8 @@ def test_random_plan_with_groups_breaks_no_invariant(number):
     ("what", "before", "after"),
     [
         ("add", [5], [3, 3]),
-        ("add_three", [3, 3], [3, 3, 3]),
-        ("lose", [3, 3, 3], [3, 5]),
+        pytest.param("add_three", [3, 3], [3, 3, 3], marks=pytest.mark.long),
+        pytest.param("lose", [3, 3, 3], [3, 5], marks=pytest.mark.long),
         ("regroup", [7], [3, 4]),
     ],
 )

@@ -4,6 +4,7 @@ import pytest
 
 from tests.sim.scenarios.typed_stage import CLEANUP_S, KEY, NAME, TypedStage, staging
 from tests.sim.world.redis_front import Connection
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -22,7 +23,7 @@ def call(stage, node, line):
     return replies[0]
 
 
-@pytest.mark.parametrize("end", [f"DEL {KEY}", f"PEXPIRE {KEY} 1"])
+@pytest.mark.parametrize("end", long_except([f"DEL {KEY}", f"PEXPIRE {KEY} 1"], f"DEL {KEY}"))
 @pytest.mark.parametrize("begin", [f"INCR {KEY}", f"SADD {KEY} old"])
 def test_each_append_applies_once_and_the_deleted_key_is_reaped(rng, begin, end):
     with staging():

@@ -12,6 +12,7 @@ from tests.sim.bugs.planted import Mutant, everywhere, planted
 from tests.sim.checks.healing import end_well
 from tests.sim.checks.history import ABSENT, NOT_APPLIED, OK, KeyHistory, Touch, Write
 from tests.sim.checks.story import Broken
+from tests.sim.scenarios.stage import Stage, is_exchange, is_write
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 from tests.sim.world.touching import touch
@@ -30,6 +31,21 @@ def test_latest_touch_determines_when_a_value_expires() -> None:
     world.run(SECOND_US)
     assert bob.get(b"k").value is None
     assert touch(bob, b"k", 10_000).outcome == ABSENT
+
+
+def test_replica_that_missed_a_shorter_ttl_does_not_revive_the_expired_value() -> None:
+    stage = Stage(Cluster(1, nodes=3), encode_key("default", b"k"))
+    stale, other, _ = stage.nodes
+    ada, bob = stage.client(other), stage.client(stale)
+    ada.put(b"k", b"v", ttl_ms=60_000)
+    stage.run(0.1)
+    stage.hold(is_exchange)
+    stage.hold(is_write, targets=[stale])
+    assert touch(ada, b"k", 100).outcome == OK
+    stage.run(0.2)
+    stage.allow(is_write)
+    assert touch(bob, b"k", 60_000).outcome == ABSENT
+    assert ada.get(b"k").value is None
 
 
 @pytest.mark.parametrize(("attempts", "expiries"), [(1, {0}), (2, {0, 500})])

@@ -16,6 +16,7 @@ from tests.sim.checks.history import OK, Read, Write
 from tests.sim.scenarios.clusters import MS, S, idle_cluster_of
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -34,8 +35,7 @@ FAULTS: dict[str, tuple[Act, Act]] = {
 }
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("fault", long_except(FAULTS, "kill"))
 def test_latency_stays_low_during_rebalancing_with_a_node_unreachable(
     seed: int, fault: str
 ) -> None:

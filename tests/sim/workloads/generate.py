@@ -24,6 +24,7 @@ from tests.sim.workloads import (
     knobs,
     mishaps,
     rack_plans,
+    retry_plans,
     sickness_plans,
     single_fault_plans,
 )
@@ -54,7 +55,9 @@ GROUP_SEEDS = 80_000_000_000
 RACK_SEEDS = 90_000_000_000
 """The first seed whose cluster has racks that change."""
 SINGLE_FAULT_SEEDS = 100_000_000_000
-"""The first seed whose plan has one fault at a time. All higher seeds are such."""
+"""The first seed whose plan has one fault at a time."""
+RETRY_SEEDS = 110_000_000_000
+"""The first seed whose single fault hits typed calls. All higher seeds are such."""
 _SECOND_US = 1_000_000
 _FIRST_US = 10_000
 _SAFETY_S = (2, 2, 3, 3, 5, 5, 8, 10, 15, 30)
@@ -148,6 +151,8 @@ def generate(
         is_usual: Keep all settings at their defaults.
         is_unsafe: Allow faults to damage every copy of a record.
     """
+    if seed >= RETRY_SEEDS:
+        return retry_plans.generate(seed, nodes)
     if seed >= SINGLE_FAULT_SEEDS:
         return single_fault_plans.generate(seed, nodes)
     chance = random.Random(f"{seed} plan")
@@ -211,8 +216,8 @@ def seeds_from(first: int) -> Iterator[int]:
     """Yield the seeds from `first` on, with the seeds of the other kinds of plan in between.
 
     A conditional plan follows every second seed. Plans of counter cleanup, of typed keys, of the
-    change feed, with regions, with wrong clocks, with a sick node, with groups, with racks and with
-    single faults follow every eighth.
+    change feed, with regions, with wrong clocks, with a sick node, with groups, with racks, with
+    single faults and of retried calls follow every eighth.
     """
     for number, seed in enumerate(itertools.count(first)):
         yield seed
@@ -228,6 +233,7 @@ def seeds_from(first: int) -> Iterator[int]:
             yield GROUP_SEEDS + seed
             yield RACK_SEEDS + seed
             yield SINGLE_FAULT_SEEDS + seed
+            yield RETRY_SEEDS + seed
 
 
 def _setting(

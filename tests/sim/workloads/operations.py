@@ -13,7 +13,8 @@
 
 The conditional kinds are in tests/sim/workloads/conditional_workloads.py, and those for counters
 that are cleaned up are in tests/sim/workloads/cleanup_workloads.py. Redis commands are in
-tests/sim/workloads/typed_workloads.py.
+tests/sim/workloads/typed_workloads.py, and the typed calls of the real client in
+tests/sim/workloads/call_workloads.py.
 
 No two operations write the same value. An operation that begins with a read ends if that read
 fails. tests/sim/workloads/generate.py chooses the operations and their times.
@@ -31,6 +32,8 @@ from kvproto import kv_pb2
 from tests.sim.checks.counters import Added, Counters
 from tests.sim.checks.excuses import Finding, Granted
 from tests.sim.checks.history import OK, Read, Touch, Write
+from tests.sim.workloads.call_workloads import KIND as CALLS
+from tests.sim.workloads.call_workloads import CallWorkloads
 from tests.sim.workloads.cleanup_workloads import KINDS as CLEANUP_KINDS
 from tests.sim.workloads.cleanup_workloads import CleanupWorkloads
 from tests.sim.workloads.conditional_workloads import KINDS as CONDITIONAL_KINDS
@@ -63,6 +66,7 @@ class Workloads:
         self.conditional = ConditionalWorkloads(world, clients)
         self.cleanup = CleanupWorkloads(world, clients)
         self.typed = TypedWorkloads(world)
+        self.callers = CallWorkloads(world)
         self.feed = FeedWorkloads(world, self.typed.histories)
         self._last_read: dict[tuple[int, str, str], Read] = {}
 
@@ -74,6 +78,8 @@ class Workloads:
             self.cleanup.begin(item)
         elif item.kind in TYPED_KINDS:
             self.typed.begin(item)
+        elif item.kind == CALLS:
+            self.callers.begin(item)
         elif item.kind == "consume":
             self.feed.begin(item, self.clients[item.client].region)
         else:
@@ -81,14 +87,15 @@ class Workloads:
 
     def are_over(self) -> bool:
         """Return whether every call has completed."""
-        if self.conditional.running or not (self.cleanup.are_over() and self.typed.are_over()):
+        others = (self.cleanup, self.typed, self.callers)
+        if self.conditional.running or not all(each.are_over() for each in others):
             return False
         return all(call.outcome is not None for _, call in self.calls)
 
     def outcomes(self) -> Counter[str]:
         """Return the number of calls by kind and outcome."""
         plain = Counter(f"{item.kind} {call.outcome or 'unfinished'}" for item, call in self.calls)
-        others = (self.cleanup.outcomes(), self.typed.outcomes(), self.feed.outcomes())
+        others = (each.outcomes() for each in (self.cleanup, self.typed, self.callers, self.feed))
         return sum(others, plain + self.conditional.outcomes)
 
     def check_sets(self, reader: Client) -> None:

@@ -2,7 +2,8 @@
 
 Every operation that the others could serve with that node dead must succeed, including those in
 flight when the sickness begins. The plans vary no timeouts or limits, because a failure that
-those cause would happen with a dead node too.
+those cause would happen with a dead node too. The plans with Redis commands also have typed calls
+of the real client, most of which prefer the sick node.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from dataclasses import replace
 from tests.sim.workloads.conditional_plans import with_conditional_calls
 from tests.sim.workloads.plan import Layout, Operation, Plan
 from tests.sim.workloads.region_plans import in_regions
+from tests.sim.workloads.retry_plans import calls_around
 from tests.sim.workloads.typed_plans import with_typed_keys
 from tests.sim.world.sickness import SICKNESSES
 
@@ -22,9 +24,11 @@ ONSET_US = 7_000_000
 """The time into the liveness phase at which the node falls sick."""
 CALLS_US = 7_000_000
 """For how long calls begin, from shortly before the onset."""
-_LEAD_US = 500_000
-_NOTICED_US = 3_000_000
-"""Redis commands begin this long after the onset, because they may fail while a node is dying."""
+LEAD_US = 500_000
+NOTICED_US = 3_000_000
+"""A Redis client does not retry, so only its commands at healthy nodes must succeed, from this long
+after the onset. The replies of all others are checked too.
+"""
 _LOAD_PUTS = 60
 _KINDS = ("plain", "conditional", "plain", "redis", "regions")
 """The kinds of workload. Their number and that of the sicknesses are odd and coprime, so that a
@@ -67,7 +71,10 @@ def with_sick_node(plan: Plan) -> Plan:
     elif kind == "regions":
         plan = in_regions(plan, _REGIONS)
         plan = replace(plan, distance_us=min(plan.distance_us, _DISTANCE_US))
-    operations = (*_moved(plan, core), *(_disk_load(plan) if kind == "redis" else ()))
+    operations = tuple(_moved(plan, core))
+    if kind == "redis":
+        calls = calls_around(plan.seed, plan.nodes, sick, SAFETY_US + ONSET_US, CALLS_US)
+        operations += (*calls, *_disk_load(plan))
     return replace(
         plan,
         operations=operations,
@@ -88,14 +95,14 @@ def _moved(plan: Plan, core: tuple[int, ...]) -> Iterator[Operation]:
     """Yield the plan's operations at their new times. The earliest ones stay and write the keys."""
     onset_us = SAFETY_US + ONSET_US
     for item in plan.operations:
-        if item.kind.startswith("redis"):  # A Redis client does not fail over by itself.
-            at_us, node = onset_us + _NOTICED_US + item.at_us, core[item.at % len(core)]
-            yield replace(item, at_us=at_us, at=node)
+        if item.kind.startswith("redis"):
+            yield replace(item, at_us=onset_us - LEAD_US + item.at_us)
         elif item.at_us < SAFETY_US:
             yield item
         else:
-            at_us = onset_us - _LEAD_US + item.at_us - SAFETY_US
-            node = core[at_us % len(core)] if item.kind == "list" else item.at  # Nor does a scan.
+            at_us = onset_us - LEAD_US + item.at_us - SAFETY_US
+            # A simulated scan does not fail over.
+            node = core[at_us % len(core)] if item.kind == "list" else item.at
             yield replace(item, at_us=at_us, at=node, timeout_ms=max(item.timeout_ms, 5_000))
 
 

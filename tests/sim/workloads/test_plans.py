@@ -18,6 +18,7 @@ from tests.sim.workloads.generate import (
     GROUP_SEEDS,
     RACK_SEEDS,
     REGION_SEEDS,
+    RETRY_SEEDS,
     SICKNESS_SEEDS,
     SINGLE_FAULT_SEEDS,
     TYPED_SEEDS,
@@ -43,6 +44,7 @@ pytestmark = pytest.mark.slow
         *range(GROUP_SEEDS, GROUP_SEEDS + 7),
         RACK_SEEDS,
         SINGLE_FAULT_SEEDS,
+        RETRY_SEEDS,
     ],
 )
 def test_plan_survives_a_json_round_trip(seed: int) -> None:
@@ -111,6 +113,6 @@ def test_long_run_includes_every_kind_of_plan() -> None:
     high = CONDITIONAL_SEEDS
     assert [*islice(seeds_from(7), 6)] == [7, 8, high + 8, 9, 10, high + 10]
     firsts = (high, CLEANUP_SEEDS, TYPED_SEEDS, FEED_SEEDS, REGION_SEEDS, CLOCK_SEEDS)
-    firsts += (SICKNESS_SEEDS, GROUP_SEEDS, RACK_SEEDS, SINGLE_FAULT_SEEDS)
-    assert [*islice(seeds_from(7), 21)][-10:] == [first + 14 for first in firsts]
+    firsts += (SICKNESS_SEEDS, GROUP_SEEDS, RACK_SEEDS, SINGLE_FAULT_SEEDS, RETRY_SEEDS)
+    assert [*islice(seeds_from(7), 22)][-11:] == [first + 14 for first in firsts]
     assert [*islice(seeds_from(high), 3)] == [high, high + 1, high + 2]

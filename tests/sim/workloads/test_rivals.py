@@ -27,7 +27,6 @@ def test_writes_race_with_conflict_resolution_only_with_the_rivals_knob() -> Non
     assert Running(replace(plan, knobs=others)).rivals is None
 
 
-@pytest.mark.long
 def test_racing_writes_detect_a_prune_without_the_fence() -> None:
     plan = generate(BUG.seed)
     assert run(plan).violation is None

@@ -15,7 +15,7 @@ tests/sim/checks/typed_checks.py:
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import partial
 from typing import Any
 
@@ -163,11 +163,12 @@ class TypedWorkloads:
         """Return the number of commands by name and outcome."""
         return Counter(f"{each.name} {each.outcome or 'unfinished'}" for each in self._commands())
 
-    def check_served(self, since_us: int) -> None:
-        """Require that the commands since a time have succeeded, or have met another type."""
+    def check_served(self, since_us: int, nodes: Container[NodeNumber]) -> None:
+        """Require that the commands at some nodes since a time succeeded, or met another type."""
         for each in self._commands():
             is_misuse = str(each.reply).startswith(("WRONGTYPE", "ERR value is not an integer"))
-            if each.began_us >= since_us and each.outcome != OK and not is_misuse:
+            is_due = each.began_us >= since_us and each.node in nodes
+            if is_due and each.outcome != OK and not is_misuse:
                 self.histories[each.key].fail("liveness-core-serves", f"{each} has failed")
 
     # ---- a healed cluster ----------------------------------------------------------------------

@@ -20,6 +20,7 @@ from typing import Any
 from kvclient._base.key_names import Name
 from kvclient._routing import kinds
 from kvclient._routing.engine import Engine
+from kvclient._routing.increments import Increment
 from kvclient._routing.operation import (
     GET_EXPLAIN,
     PUT_EXPLICIT,
@@ -276,7 +277,7 @@ class Client:
     ) -> None:
         """Increment a counter, then call `then` with keyspace, key, amount, outcome and total."""
         keyspace = keyspace or self.cluster.keyspace.name
-        operation = Operation(keyspace, name_of(key), kinds.INCREMENT, by=by, ttl_ms=ttl_ms)
+        operation = Increment(keyspace, name_of(key), by, ttl_ms=ttl_ms)
         report = partial(then, keyspace, key.decode(), by)
         self._submit(operation, Adding(self, operation, report), at, timeout_us)
 

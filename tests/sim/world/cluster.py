@@ -57,6 +57,7 @@ from tests.sim.world.host import CLUSTER_KEY as CLUSTER_KEY
 from tests.sim.world.host import Host as Host
 from tests.sim.world.keys import has_own_rules
 from tests.sim.world.network import Network
+from tests.sim.world.sockets import Sockets
 from tests.support.core.topologies import ungrouped
 
 PARTITIONS = 8
@@ -131,6 +132,7 @@ class Cluster:
         self._order = itertools.count()
         self._agenda: list[tuple[int, int, Callable[..., Any], tuple[object, ...]]] = []
         self.network = Network(self, nodes=nodes, seed=seed)
+        self.sockets = Sockets(self)
         self._note_regions(self.born)
         self.turn_us = 0
         """Turns start only at multiples of this interval, so that events in between share a

@@ -24,17 +24,23 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from kvnode.core.base.batch import Change, Family, Range, WriteBatch
+from kvnode.core.base.spans import single
+from kvnode.core.keys import StorageKey
+from kvnode.core.replica.lost_ranges import UNREADABLE
+from kvnode.core.versions.record import DamagedRecord, decode
+from kvnode.core.versions.resolve import is_open
 from kvnode.storage.memory import MemoryEngine
 from kvnode.storage.port import (
     Position,
     StorageDamaged,
     StorageFull,
     StorageStalled,
-    check_changes,
 )
+from kvnode.storage.salvage import Salvage
 from kvnode.storage.wal_tail import SequenceRange, find_hole
 from tests.support.fakes.spaces import Space, Spaces
 
@@ -305,23 +311,31 @@ class Disk(MemoryEngine):
         """Whether the next opening will find a flipped bit in the log."""
         return self._flipped is not None
 
-    def rebuild(self, why: str, salvage: Callable[[Disk, Disk], None]) -> None:
-        """Replace the contents with what `salvage` copies to an empty disk, while closed."""
-        old, damage, incarnations = Disk(), self.damage, self.incarnations
-        old.spaces = self.spaces
-        self.wipe()
-        salvage(old, self)
-        self.damage = (*damage, f"rebuilt: {why}")
+    def rebuild(self, why: str) -> None:
+        """Drop the unreadable entries while closed, and record them as a real rebuild does."""
+        salvage, spaces = Salvage(), self.spaces
+        for family, key in sorted(spaces.unreadable):
+            salvage.add(family, [single(key)])
+            spaces.families[family].pop(key, None)
+            if family is Family.RECORDS:
+                spaces.families[Family.CONFLICTS].pop(key, None)
+            elif family is Family.CONFLICTS and self._is_open_conflict(key):
+                self.put(family, key, b"")
+        spaces.unreadable.clear()
+        batch = salvage.closing_batch(spaces.families[Family.META].get(UNREADABLE))
+        spaces.apply(batch.changes, batch.ranges)
+        self._move_to_tables()
+        if salvage.has_lost_state:
+            self.damage = (*self.damage, f"rebuilt: {why}")
         self.written = self.durable = Position(0)
-        self.rebuild_reason, self.incarnations = "", incarnations
+        self.rebuild_reason, self.is_clean = "", False
 
-    def take(self, batch: WriteBatch) -> None:
-        """Store a batch's puts directly in the tables, bypassing the log."""
-        assert not batch.ranges
-        check_changes(batch.changes)
-        for family, key, value in batch.changes:
-            assert value is not None
-            self.put(family, key, value)
+    def _is_open_conflict(self, key: bytes) -> bool:
+        data = self.spaces.families[Family.RECORDS].get(key)
+        with suppress(DamagedRecord):
+            is_readable = data and (Family.RECORDS, key) not in self.spaces.unreadable
+            return bool(is_readable) and is_open(decode(StorageKey(key), data))
+        return False
 
     # ---- internals -----------------------------------------------------------------------------
 

@@ -1,8 +1,9 @@
-"""An asyncio event loop in virtual time, for the parts of a node that use tasks and futures.
+"""An asyncio event loop in virtual time, for the parts of the product that use tasks and futures.
 
-The executor and the Redis front end take their loop from asyncio, and their time and random bytes
-from the operating system. Inside `virtual_system`, all three belong to the simulated process whose
-loop was entered last. The product code therefore runs unchanged, and deterministically.
+The executor, the Redis front end and the client's typed calls take their loop from asyncio, and
+their time and random bytes from the operating system. Inside `virtual_system`, all three belong to
+the simulated process whose loop was entered last. The product code therefore runs unchanged, and
+deterministically.
 
 Invariants:
 - A loop's callbacks wait while its process is paused, and never run after it has ended.
@@ -13,15 +14,18 @@ from __future__ import annotations
 
 import asyncio
 import os
+import random
 import sys
 import time
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import Context
 from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+from kvproto.process import real_time
+from kvproto.transport import stream
 from tests.sim.bugs.planted import Mutant, Place, planted
 
 if TYPE_CHECKING:
@@ -33,7 +37,7 @@ _LOOPS: list[VirtualLoop] = []
 
 
 class VirtualLoop(asyncio.AbstractEventLoop):
-    """The event loop of one incarnation of a node."""
+    """The event loop of one incarnation of a node, or of a client."""
 
     def __init__(self, host: Host, world: Cluster) -> None:
         self.host = host
@@ -108,8 +112,13 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         """Abandon the unfinished tasks."""
         self._is_closed = True
         self.enter()
-        for task in [*self._tasks]:
-            task.get_coro().close()
+        while self._tasks:
+            coroutine = next(iter(self._tasks)).get_coro()
+            # A coroutine that awaits something in a `finally` block must be closed again.
+            with suppress(RuntimeError):
+                coroutine.close()
+            if coroutine.cr_frame is None:
+                del self._tasks[next(iter(self._tasks))]
 
 
 def _run_unless_cancelled(handle: asyncio.Handle) -> None:
@@ -130,14 +139,26 @@ _CLOCKS = {
 }
 
 
+async def _resolve(host: str, *, timeout_s: float) -> tuple[str, ...]:
+    return (host,)
+
+
 def _system_calls() -> list[Place]:
-    """Return a patch for each place where the runtime gets time or random bytes from the system."""
+    """Return a patch for each place where the product gets time, random bytes or a socket."""
     virtual_time = SimpleNamespace(**vars(time) | _CLOCKS)
     virtual_os = SimpleNamespace(**vars(os) | {"urandom": lambda n: _running().random.randbytes(n)})
     replacements = [("time", time, virtual_time), ("os", os, virtual_os)]
     replacements += [(name, getattr(time, name), clock) for name, clock in _CLOCKS.items()]
-    prefixes = ("kvnode.runtime.clock", "kvnode.runtime.clients.", "kvnode.redis.")
-    return [
+    replacements += [
+        ("monotonic", real_time.monotonic, _CLOCKS["monotonic"]),
+        ("since_boot", real_time.since_boot, _CLOCKS["monotonic"]),
+        ("uniform", random.uniform, lambda low, high: _running().random.uniform(low, high)),
+    ]
+    prefixes = (
+        "kvnode.runtime.clock", "kvnode.runtime.clients.", "kvnode.redis.", "kvclient._base.clock",
+        "kvclient._calls.", "kvclient._api.containers.", "kvclient._transport.command_",
+    )  # fmt: skip
+    return [(stream, "resolve", _resolve), (stream, "_shut", lambda _: None)] + [
         (module, name, virtual)
         for path, module in sorted(sys.modules.items())
         if path.startswith(prefixes)

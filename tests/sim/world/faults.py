@@ -399,6 +399,20 @@ class Faults:
         self._client_cuts[fault.id] = {(c, n) for c, n in pairs if c < len(self._clients)}
         self._settle_clients()
 
+    def _client_hold(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
+        """Hold the requests or the replies of a node's command streams. With `resets`, they are
+        lost in the end, and the connections break.
+        """
+        sockets, way = self._world.sockets, (args["node"], args["way"])
+
+        def release() -> None:
+            if args["resets"]:
+                sockets.reset(args["node"])
+            sockets.hold(sockets.held - {way})
+
+        sockets.hold(sockets.held | {way})
+        self._world.later(fault.for_us, release)
+
     def _region_cut(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
         """Cut the links that lead into a region, out of it, or both."""
         inside = self._world.nodes_in(args["region"])
@@ -677,6 +691,7 @@ KINDS: dict[str, Begin] = {
     "swizzle": Faults._swizzle,
     "flap": Faults._flap,
     "client_cut": Faults._client_cut,
+    "client_hold": Faults._client_hold,
     "region_cut": Faults._region_cut,
     "session_move": Faults._session_move,
     "crash": Faults._crash,

@@ -70,6 +70,7 @@ class CheckedService(ClientService):
             world.limits,
             why_isolated=lambda: local.installer.why_isolated,
             request_topology=links.beat,
+            count_pauses=lambda: host.long_pauses,
         )
         self._world = world
         self.is_sending_heartbeats = False

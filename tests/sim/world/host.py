@@ -35,7 +35,6 @@ from kvnode.runtime.peers.local_member import LocalMember
 from kvnode.runtime.peers.membership import RestartRequired
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.storage.port import StorageDamaged, StorageError, StorageFenced, scan_all
-from kvnode.storage.rebuild import Salvage, copy_readable
 from tests.sim.checks.story import Broken
 from tests.sim.world.disk import Disk, Image
 from tests.sim.world.losses import Losses
@@ -109,7 +108,10 @@ class Host:
         """Whether the next incarnation is the first to run from a copy of the data directory."""
         self.losses = Losses(self, world)
         self._paused_us = 0
-        self._boots = 1
+        self.long_pauses = 0
+        """The number of pauses that the watchdog of a real process would have noticed."""
+        self.boots = 1
+        """How often the machine has been started."""
 
     @property
     def engine(self) -> Disk:
@@ -365,7 +367,7 @@ class Host:
             incarnation=world.new_actor(self.slot),
             limits=world.limits,
             cluster_key=CLUSTER_KEY,
-            boot=b"%d.%d" % (self.slot, self._boots),
+            boot=b"%d.%d" % (self.slot, self.boots),
             place=f"{self.slot:032x} machine {self.slot}",
             is_restored=is_restored,
             meant=tuple(member.id for member in world.born.members),
@@ -391,12 +393,13 @@ class Host:
 
     def _rebuild(self, why: str) -> None:
         self._trace("rebuild")
-        self.disk.rebuild(why, lambda old, new: copy_readable(old, new.take, Salvage()))
+        self.disk.rebuild(why)
+        self.losses.on_store_lost()
 
     def kill(self, *, keeps: bool = True) -> None:
         """Cut the power. A random part of the unsynced log survives, or none if not `keeps`."""
         assert self.incarnation is not None
-        self._boots += 1
+        self.boots += 1
         keep = self.disk.crash(self.crash_chance(), keeps=keeps)
         self._trace("kill", keep)
         self._end("killed")
@@ -445,9 +448,10 @@ class Host:
         frozen, self._frozen = self._frozen, None
         assert self.transport is not None
         if world.now_us - self._paused_us > 1_000 * world.limits.silence_ms + _PULSE_US:
+            self.long_pauses += 1
             self.transport.inbound.end_streams()
             if self.redis is not None:
-                self.soon(self.redis.service.end_connections)
+                self.soon(self.redis.service.on_resumed)
         for act, args in frozen:
             world.after(0, act, *args)
 
@@ -518,6 +522,7 @@ class Host:
         if self.redis is not None:
             self.redis.end()
             self.redis = None
+            self._world.sockets.on_ended(self.number)
 
     # ---- inspection ----------------------------------------------------------------------------
 

@@ -2,6 +2,7 @@
 
 A fault begins as soon as the one before has ended and every node is ready. Its planned time only
 says which operations move with it: those from then until the planned time of the next fault.
+With the argument `lead_us`, the fault begins that much later, so that it finds calls in flight.
 """
 
 from __future__ import annotations
@@ -40,6 +41,8 @@ def run_rounds(
 
 
 def _run_fault(world: Cluster, faults: Faults, fault: Fault) -> None:
+    if lead_us := fault.args.get("lead_us"):
+        world.run(lead_us)
     if fault.kind == "sick":
         sickness = Sickness(world, faults, fault.args["node"])
         sickness.begin(fault.args["sickness"])

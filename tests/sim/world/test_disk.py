@@ -8,7 +8,6 @@ import pytest
 
 from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.storage.port import ReadFailure, StorageDamaged, StorageFenced
-from kvnode.storage.rebuild import Salvage, copy_readable
 from tests.sim.world.disk import Disk
 
 pytestmark = pytest.mark.slow
@@ -77,21 +76,6 @@ def test_flush_syncs_only_the_writes_made_before_it_began(rng: random.Random) ->
     assert disk.sync(mark) == mark
     disk.crash(rng, keeps=False)
     assert found(disk) == [0]
-
-
-def test_range_delete_survives_a_crash_only_if_it_was_synced(rng: random.Random) -> None:
-    for keeps in (False, True):
-        disk = Disk()
-        put(disk, 1)
-        disk.flush()
-        batch = WriteBatch()
-        batch.delete_range(Family.META, b"", None)
-        disk.write(batch)
-        if keeps:
-            disk.flush()
-        disk.crash(rng, keeps=False)
-        disk.open()
-        assert found(disk) == ([] if keeps else [1])
 
 
 def test_bit_flip_in_the_log_is_reported_at_the_next_open(rng: random.Random) -> None:
@@ -163,7 +147,7 @@ def test_rebuild_keeps_the_readable_keys_and_reports_damage() -> None:
     for number in range(10):
         put(disk, number)
     disk.unreadable(Family.META, b"0004")
-    disk.rebuild("a block was bad", lambda old, new: copy_readable(old, new.take, Salvage()))
+    disk.rebuild("a block was bad")
     assert found(disk) == [0, 1, 2, 3, 5, 6, 7, 8, 9]
     assert disk.damage
     assert not disk.damaged_keys

@@ -54,7 +54,7 @@ def state(cluster: Cluster) -> list[tuple[object, ...]]:
         )
         for host in cluster.hosts.values()
     ]
-    return [*links(cluster), *hosts]
+    return [*links(cluster), *hosts, *cluster.sockets.held]
 
 
 @pytest.mark.long
@@ -65,6 +65,8 @@ def test_ended_fault_leaves_links_and_nodes_as_they_were(seed: int, kind: str) -
     if kind in ("region_cut", "session_move"):
         args = {"region": "default", "ways": "both", "client": 1}
         cluster.regions[NODES] = "other"
+    elif kind == "client_hold":
+        args = {"way": "replies", "resets": True}
     else:
         args = mishaps._ARGS[kind](random.Random(seed), NODES)
     args["node"] = cluster.owners(NAME)[0]  # for the kinds that target one node

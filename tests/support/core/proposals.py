@@ -22,12 +22,19 @@ def voting_cluster(nodes: int) -> Cluster:
 
 
 def propose(
-    cluster: Cluster, number: int, change_id: bytes, *changes: Change, epoch: int = 0, s: float = 5
+    cluster: Cluster,
+    number: int,
+    change_id: bytes,
+    *changes: Change,
+    epoch: int = 0,
+    absent_in: int = 0,
+    s: float = 5,
 ) -> list[ProposalOutcome]:
     """Propose changes with a timeout of `s` seconds. Return a list that receives the outcome."""
     outcomes: list[ProposalOutcome] = []
     ends_at = Instant(cluster.now + int(s * SECOND_US))
-    cluster[number].node.propose(Proposal(change_id, changes, ends_at, outcomes.append, epoch))
+    proposal = Proposal(change_id, changes, ends_at, outcomes.append, epoch, absent_in=absent_in)
+    cluster[number].node.propose(proposal)
     return outcomes
 
 

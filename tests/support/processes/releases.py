@@ -40,6 +40,7 @@ RELEASES = {
         Release("0.3.0", "614f81c6", "0.3.0", (*_SECOND_KINDS, "conditionals", "typed_keys")),
         Release("0.4.0", "bdb11db7", "0.4.0", (*_SECOND_KINDS, "conditionals", "typed_keys")),
         Release("0.5.0", "f36206de", "0.5.0", (*_SECOND_KINDS, "conditionals", "typed_keys")),
+        Release("0.6.0", "e3bd5900", "0.6.0", (*_SECOND_KINDS, "conditionals", "typed_keys")),
     )
 }
 
@@ -83,11 +84,11 @@ def tree_of(command: Sequence[str]) -> Path | None:
     return None
 
 
-def unpack(release: Release, directory: Path) -> Tree:
-    """Unpack a release into `directory`. Skips the test if this clone lacks the commit."""
+def unpack(release: Release, directory: Path, *paths: str) -> Tree:
+    """Unpack a release's source, or these paths. Skips the test if this clone lacks the commit."""
     # Python before 3.11.4 lacks tarfile's filters, and later versions warn without them.
     archive = ["git", "-C", str(ROOT), "archive", "--format=zip", "-0"]
-    command = [*archive, release.commit, "kvnode", "client", "proto"]
+    command = [*archive, release.commit, *(paths or ("kvnode", "client", "proto"))]
     try:
         packed = subprocess.run(command, capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError):

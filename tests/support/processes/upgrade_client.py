@@ -3,6 +3,7 @@
     upgrade_client.py SEEDS write KIND...    store data of these kinds
     upgrade_client.py SEEDS check KIND...    assert that all of it reads back
     upgrade_client.py SEEDS work PREFIX      write and read until standard input is closed
+    upgrade_client.py SEEDS share PREFIX     likewise on typed keys that other clients use too
 
 It imports only `kvclient` and the standard library, and each kind uses only calls that exist in the
 first release that has that kind. The cluster needs a keyspace `carts` that keeps siblings.
@@ -10,6 +11,7 @@ first release that has that kind. The cluster needs a keyspace `carts` that keep
 
 from __future__ import annotations
 
+import json
 import random
 import sys
 import threading
@@ -181,6 +183,38 @@ def work(db, prefix):
             print("started", flush=True)
 
 
+def share(db, prefix):
+    """Use typed keys until standard input is closed, and print what the calls have done.
+
+    Only a push, a pop or an increment may be uncertain. Every other call must succeed.
+    """
+    is_over = threading.Event()
+    threading.Thread(target=lambda: (sys.stdin.read(), is_over.set()), daemon=True).start()
+    done = {"pushed": [], "popped": [], "increments": 0, "uncertain": 0, "turns": 0}
+    cart, tags, ranks = db.hash("shared cart"), db.set("shared tags"), db.sorted_set("shared ranks")
+    while not is_over.wait(0.03):
+        turn = done["turns"] = done["turns"] + 1
+        name, previous = (f"{prefix}{each}".encode() for each in (turn, turn - 1))
+        cart.put(name, name)
+        tags.add(name)
+        ranks.put(name, turn)
+        for each in (cart, tags, ranks):
+            each.discard(previous)
+        assert (cart.get(name), cart.get(previous)) == (name, None), name
+        try:
+            db.hash("shared counts").incr("turns")
+            done["increments"] += 1
+            db.list("shared jobs").append(name)
+            done["pushed"].append(name.decode())
+            if turn % 2 == 0 and (job := db.list("shared jobs").popleft()):
+                done["popped"].append(job.decode())
+        except kvclient.Uncertain:
+            done["uncertain"] += 1
+        if turn == 1:
+            print("started", flush=True)
+    print(json.dumps(done))
+
+
 def run(db, action, kinds):
     """Write or check the data of these kinds."""
     for kind in kinds:
@@ -190,7 +224,7 @@ def run(db, action, kinds):
 if __name__ == "__main__":
     seeds, action, *arguments = sys.argv[1:]
     with kvclient.Client(seeds, timeout=20) as client:
-        if action == "work":
-            work(client, *arguments)
+        if action in ("work", "share"):
+            globals()[action](client, *arguments)
         else:
             run(client, action, arguments)

@@ -14,7 +14,20 @@ from typing import Any
 import pytest
 
 from bench import __main__ as command
-from bench import cache, failover, headlines, isolation, page, regions, report, single
+from bench import (
+    bulk,
+    cache,
+    failover,
+    headlines,
+    isolation,
+    page,
+    regions,
+    report,
+    scale_out,
+    single,
+    space,
+    web_calls,
+)
 from bench.__main__ import main
 from bench.arguments import parser
 from bench.redis_clients import scenario, stores
@@ -105,9 +118,7 @@ def test_published_page_and_readme_match_the_result_files_and_plots() -> None:
     plots = [path.stem for path in directory.glob("*.svg")]
     assert page.render(documents, only=plots)[0] == published
     readme = (directory.parents[1] / "README.md").read_text()
-    assert headlines.updated_readme(readme, [one for _, one in documents]) == readme
-    table = headlines.updated_readme(headlines._README_HEAD, [one for _, one in documents])
-    assert len(table.splitlines()[2:]) <= 8
+    assert headlines.updated_readme(readme, published) == readme
 
 
 def test_only_a_section_from_another_commit_names_its_own() -> None:
@@ -125,27 +136,36 @@ def test_isolation_is_compared_with_no_isolation_in_the_same_round() -> None:
     assert isolation.table(document)[1] == ["ZADD", "80", "20", "2.00x", "5", "16.00x"]
 
 
-def test_readme_compares_sick_nodes_only_in_the_sicknesses_that_both_stores_had() -> None:
-    columns = ("store", "sickness", "failed", "get p99 ms", "put p99 ms")
-    rows = [
-        ("kvnode", "frozen", 0, 3.0, 12.0),
-        ("etcd", "frozen", 1_500, 2.0, None),
-        ("kvnode", "lossy_links", 2, 300.0, 40.0),
-    ]
-    document = {"kind": "sick", "rows": [dict(zip(columns, row, strict=True)) for row in rows]}
-    table = headlines.updated_readme(headlines._README_HEAD, [document])
-    assert [line.strip(" |").split(" | ")[1:] for line in table.splitlines()[2:]] == [
-        ["0; 12 ms", "1,500; all failed"],
-    ]
+def test_web_calls_are_compared_with_a_get_and_with_the_baseline_of_the_same_round() -> None:
+    p50_ms = {
+        "get": {"own": [1, 2, 4], "baseline": [1, 1, 1]},
+        "hash get": {"own": [2, 8, 8], "baseline": [4, 16, 4]},
+    }
+    rows = [{"callers": 50, "keys": 1, "call": call, "p50_ms": p50_ms[call]} for call in p50_ms]
+    memory_mib = {"own": [90, 100, 150], "baseline": [100, 100, 100]}
+    measured = {"baseline": "decade", "rows": rows, "memory_mib": memory_mib}
+    document = web_calls.document(machine=MACHINE, settings={}, measured=measured)
+    text, _ = page.render([("web-calls.json", document)])
+    assert "| hash get | 50 | 1 | 8.00 | 2.00 gets | 4.00 | 4.00 gets | 0.50x | 0.50-2.00 |" in text
+    assert "| at the end | 150 | 100 | 1.50x |" in text
+    text, _ = page.render([("web-calls.json", {**document, "baseline": None})])
+    assert "| hash get | 50 | 1 | 8.00 | 2.00 gets |\n" in text
 
 
-def test_readme_compares_puts_of_the_largest_values() -> None:
-    document = results("put")
-    for index, run in enumerate(document["runs"]):
-        run["job"] |= {"in_flight": 16, "value_bytes": 500_000 if index < 2 else 10_000}
-        del run["tally"]["latency_ns"]["read"]  # Half of the 1,000 operations remain.
-    (row,) = headlines.updated_readme(headlines._README_HEAD, [document]).splitlines()[2:]
-    assert "500 kB" in row and row.endswith("| 500 | 500 |")
+def test_readme_leaves_out_a_comparison_that_lacks_one_of_the_stores() -> None:
+    def table(*rows: tuple[str, str, int]) -> list[list[str]]:
+        document = {
+            "format": page.FORMAT, "kind": "sick", "machine": MACHINE,
+            "settings": {"rate": 300, "keys": 10},
+            "rows": [dict(zip(("store", "sickness", "failed"), row, strict=True)) for row in rows],
+        }  # fmt: skip
+        text, _ = page.render([("sick.json.gz", document)])
+        lines = headlines.updated_readme(headlines._README_HEAD, text).splitlines()
+        return [line.strip(" |").split(" | ")[2:] for line in lines[2:]]
+
+    rows = [("kvnode", "frozen", 0), ("kvnode", "stalled_syncs", 1), ("etcd", "stalled_syncs", 928)]
+    assert table(*rows) == []
+    assert table(*rows, ("etcd", "frozen", 922)) == [["0", "922"]]
 
 
 def page_of(words: list[str], folder: Path, status: int = 0) -> str:
@@ -153,6 +173,36 @@ def page_of(words: list[str], folder: Path, status: int = 0) -> str:
     kept = folder / "result.json"
     assert main([*words, "--json", str(kept)]) == status
     return page.render([(kept.name, command._read(kept))])[0]
+
+
+@pytest.mark.parametrize("kind", ["scale-out", "saturation"])
+def test_page_counts_the_overloaded_calls_of_all_rounds(
+    kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refusals = iter([0, 7, 0])
+
+    def run(_plan: object, *, clusters: int, nodes: int) -> dict[str, scale_out.Rates]:
+        refused = next(refusals) if clusters == 1 else 0
+        return dict.fromkeys(("put", "get"), scale_out.Rates(1, 1, 1, 1, 1_000, refused))
+
+    monkeypatch.setattr(scale_out, "run", run)
+    text = page_of([kind, "--sizes", "6", "--rounds", "3"], tmp_path)
+    assert "| 7 of 3,007 | 0 of 3,000 |" in text
+    assert "was not measured" not in text
+
+
+def test_joins_and_refills_become_a_section(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bulk, "_create", lambda directory, *_: directory.mkdir() or directory)
+    monkeypatch.setattr(bulk, "_run", lambda case, *_: {"seconds": len(case)})
+    text = page_of(["bulk", "join", "refill", "--dir", str(tmp_path)], tmp_path)
+    assert "| join | this | 4 |\n| refill | this | 6 |" in text
+
+
+def test_reclaimed_space_becomes_a_section(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(space, "removals", lambda *_: [{"removal": "delete", "MB after": 3}])
+    assert "| delete | 3 |" in page_of(["space"], tmp_path)
 
 
 def test_hit_rates_become_a_section(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -209,6 +259,7 @@ def losses_of(system: str) -> Mapping[str, Any]:
 
 
 @pytest.mark.parametrize("system", ["etcd", "chain"])
+@pytest.mark.long  # CI lacks the benchmarks' own dependencies.
 def test_page_command_writes_the_page_and_its_plots(
     system: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -48,6 +48,7 @@ class Revision:
     __hash__ = None  # type: ignore[assignment]
 
 
+@pytest.mark.long  # CI lacks the benchmarks' own dependencies.
 def test_etcd_read_modify_write_retries_after_a_concurrent_write() -> None:
     pytest.importorskip("aetcd")
     from bench.peers.etcd import Etcd  # noqa: PLC0415
@@ -143,6 +144,7 @@ class Answered:
         callback(self)
 
 
+@pytest.mark.long  # CI lacks the benchmarks' own dependencies.
 def test_zookeeper_read_modify_write_syncs_first_and_retries_after_a_conflict() -> None:
     pytest.importorskip("kazoo")
     from bench.peers.zookeeper import ZooKeeper  # noqa: PLC0415
@@ -163,6 +165,7 @@ def test_zookeeper_read_modify_write_syncs_first_and_retries_after_a_conflict() 
     ]
 
 
+@pytest.mark.long  # CI lacks the benchmarks' own dependencies.
 def test_cassandra_tokens_are_interleaved_around_the_ring() -> None:
     pytest.importorskip("cassandra")
     from bench.peers import cassandra  # noqa: PLC0415

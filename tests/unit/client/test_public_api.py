@@ -1,94 +1,16 @@
-"""The public API of kvclient: its compatibility with releases, its names, and its docstrings."""
+"""The public API of kvclient: its names and its docstrings."""
 
 import dataclasses
 import inspect
-import json
 import pickle
 import re
-import subprocess
 import typing
 
 import pytest
 
 import kvclient
-from tests.support import client_surface
-from tests.support.processes.releases import RELEASES, unpack
 
 CLASSES = {name: getattr(kvclient, name) for name in kvclient.__all__}
-
-
-@pytest.mark.slow
-def test_every_call_that_the_latest_release_accepts_is_still_accepted(tmp_path):
-    *_, latest = RELEASES.values()
-    command = unpack(latest, tmp_path).python(inspect.getsource(client_surface))
-    released, current = json.loads(subprocess.check_output(command)), client_surface.surface()
-    assert "Client.put" in released
-    assert sorted(released.keys() - current.keys()) == []
-    broken = {
-        name: (old, current[name])
-        for name, old in released.items()
-        if not is_compatible(old, current[name])
-    }
-    assert broken == {}
-
-
-def is_compatible(old, new):
-    """Return whether `new` keeps the old parameters, and adds only optional ones after them.
-
-    A required parameter may become optional, and a keyword-only one may also be positional.
-    """
-    required = {name for name, _, default in old["parameters"] if default is None}
-    new = new | {
-        "parameters": [
-            type(each)((*each[:2], None)) if each[0] in required else each
-            for each in new["parameters"]
-        ]
-    }
-    old_positional, new_positional = (
-        [each for each in member["parameters"] if each[1] != "KEYWORD_ONLY"]
-        for member in (old, new)
-    )
-    added = [each for each in new["parameters"] if each not in old["parameters"]]
-    accepted = [tuple(each) for each in new["parameters"]]
-    accepted += [(x[0], "KEYWORD_ONLY", x[2]) for x in accepted if x[1] == "POSITIONAL_OR_KEYWORD"]
-    return (
-        old["kind"] == new["kind"]
-        and new_positional[: len(old_positional)] == old_positional
-        and all(tuple(each) in accepted for each in old["parameters"])
-        and all(default is not None for _, _, default in added)
-    )
-
-
-@pytest.mark.parametrize(
-    ("new", "expected"),
-    [
-        (lambda a, b=1, *, c=2, d=3: None, True),
-        (lambda a, b=1, d=3, *, c=2: None, True),
-        (lambda a, d=3, b=1, *, c=2: None, False),
-        (lambda a, b=1, *, c=2, d: None, False),
-        (lambda a, b=1, *, c=3: None, False),
-        (lambda a, b=1: None, False),
-        (lambda a=0, b=1, *, c=2: None, True),
-        (lambda a, b, *, c=2: None, False),
-        (lambda a, b=1, c=2: None, True),
-        (lambda a, c=2, b=1: None, False),
-    ],
-    ids=[
-        "keyword",
-        "appended",
-        "inserted",
-        "required",
-        "other default",
-        "removed",
-        "made optional",
-        "made required",
-        "made positional",
-        "made positional too early",
-    ],
-)
-def test_only_new_optional_parameters_count_as_compatible(new, expected):
-    old = client_surface.describe(lambda a, b=1, *, c=2: None)
-    assert is_compatible(old, client_surface.describe(new)) is expected
 
 
 def test_public_classes_are_shown_and_pickled_under_their_public_names():

@@ -48,6 +48,10 @@ class Hash:
         self.failing()
         self.fields.pop(field, None)
 
+    async def delete(self):
+        self.failing()
+        self.fields.clear()
+
     async def __aiter__(self):
         self.failing()
         for field in self.fields:

@@ -221,7 +221,13 @@ def test_an_error_during_a_cut_says_which_region_considers_the_nodes_down():
     assert failure.message.endswith("as seen from region us, n1, n2 and n3 are down")
 
 
-def test_a_cursor_keeps_its_region_when_its_consumer_moves():
+def test_a_cursor_expires_when_its_consumer_names_another_region():
+    consumer = Consumer(cluster_of(feed_s=60), region="eu", is_region_named=True)
+    assert consumer.page(to=4, region="us").code is ErrorCode.CURSOR_EXPIRED
+    assert consumer.page(to=4).caught_up
+
+
+def test_a_cursor_keeps_its_region_at_a_node_of_another_one():
     cluster = cluster_of(feed_s=60)
     consumer = Consumer(cluster, region="eu")
     cluster.cut("us")

@@ -22,8 +22,9 @@ from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.damage import note_damage
 from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.engine import open_engine
+from kvnode.storage.old_stores import old_stores
 from kvnode.storage.port import StorageDamaged
-from kvnode.storage.rebuild import REBUILDS_MAX, old_store, rebuild
+from kvnode.storage.rebuild import REBUILDS_MAX, rebuild
 from kvnode.storage.rocks import Tuning
 from kvproto import peer_pb2
 from tests.support.core.topologies import born_in_regions
@@ -225,7 +226,7 @@ def test_unreadable_metadata_causes_a_rebuild_and_an_unproven_store(
     opened = open_in(tmp_path / "cluster")
     assert not opened.node.replica.is_proven
     assert opened.identity.start_number == 1
-    assert old_store(store).exists()
+    assert old_stores(store)
     opened.engine.close()
     opened = open_in(tmp_path / "cluster")
     assert not opened.node.replica.is_proven
@@ -237,7 +238,7 @@ def test_requested_rebuild_runs_once(store: Path, tmp_path: Path) -> None:
     (folder / "rebuild").write_text("a block was bad\n")
     for _ in range(2):
         opened = open_in(tmp_path / "cluster")
-        assert not opened.node.replica.is_proven
+        assert opened.node.replica.is_proven  # The rebuild has found nothing missing.
         opened.engine.close()
     assert opened.identity.start_number == 3
     assert not (folder / "rebuild").exists()
@@ -245,43 +246,13 @@ def test_requested_rebuild_runs_once(store: Path, tmp_path: Path) -> None:
     assert line.startswith("rebuilt: a block was bad; ")
 
 
-def test_old_store_is_deleted_at_a_start_once_the_rebuilt_one_is_proven(
-    store: Path, tmp_path: Path
-) -> None:
-    (store.parent / "rebuild").write_text("a block was bad\n")
-    opened = open_in(tmp_path / "cluster")
-    batch = WriteBatch()
-    batch.delete(Family.META, b"unproven")  # as a complete anti-entropy pass does
-    opened.engine.write(batch)
-    opened.engine.close()
-    assert old_store(store).exists()
-    opened = open_in(tmp_path / "cluster")
-    assert opened.node.replica.is_proven
-    opened.engine.close()
-    assert not old_store(store).exists()
-    assert not (store.parent / "store.rebuilds").exists()
-
-
-def test_old_store_is_kept_if_the_node_is_the_only_replica(tmp_path: Path) -> None:
-    """No other replica could supply what the rebuilt store lacks."""
-    alone, folder = config.default_config(1, 7001), tmp_path / "cluster" / "n1"
-    open_in(tmp_path / "cluster", alone).engine.close()
-    (folder / "rebuild").write_text("a block was bad\n")
-    for _ in range(2):
-        opened = open_in(tmp_path / "cluster", alone)
-        assert opened.node.replica.is_proven
-        opened.engine.close()
-        assert old_store(folder / "store").exists()
-
-
 def test_crash_right_after_a_rebuild_does_not_repeat_it(store: Path, tmp_path: Path) -> None:
     folder = DataDirectory.open(store.parent, cluster_id=_cluster_id(tmp_path), node_id="n1")
     folder.request_rebuild("a block was bad")
     folder.close()
     rebuild(store, "a block was bad", tuning=Tuning())  # the node crashes after this
-    (old_store(store) / "all that is left").touch()
     open_in(tmp_path / "cluster").engine.close()
-    assert (old_store(store) / "all that is left").exists()
+    assert len(old_stores(store)) == 1
     assert not (store.parent / "rebuild").exists()
 
 

@@ -232,7 +232,7 @@ async def test_http_port_serves_probes_and_metrics(tmp_path: Path) -> None:
         assert "200 OK" in await page(node, "/ready")
         text = await page(node, "/metrics")
         assert "kvnode_up 1.0" in text
-        assert "kvnode_alarms_total 0.0" in text
+        assert "200 OK" in await page(node, "/available")
 
 
 async def test_node_with_a_late_pump_is_not_ready_and_gives_the_reason(
@@ -246,7 +246,7 @@ async def test_node_with_a_late_pump_is_not_ready_and_gives_the_reason(
         assert node.server._cluster.status().state == "refusing"
 
 
-@pytest.mark.skipif(not socket.has_ipv6, reason="this machine has no IPv6")
+@pytest.mark.skipif(not socket.has_ipv6, reason="runs only with IPv6")
 async def test_a_node_listens_on_an_ipv6_address(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1).node(host="[::1]") as node:
         await put(node, b"k", b"v")
@@ -340,7 +340,10 @@ async def test_process_pause_ends_client_streams(tmp_path: Path) -> None:
             assert await pipeline.read()
             node.server._watchdog._last -= 60
             node.server._watchdog.beat()
-            assert await pipeline.read() is grpc.aio.EOF
+            # The node closes a relayed connection, so that no call that has waited in it runs.
+            with pytest.raises(grpc.aio.AioRpcError) as ended:
+                await pipeline.read()
+            assert ended.value.code() is grpc.StatusCode.UNAVAILABLE
         assert not (await get(node, b"k")).found
 
 

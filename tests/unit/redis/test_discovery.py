@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 
 import pytest
@@ -223,3 +224,18 @@ async def test_a_lost_member_is_announced_once_and_a_brief_loss_is_not(site):
     for name in (b"test", b"mymaster"):
         assert (await redis.receive())[2] == name + b" 127.0.0.1 7003 127.0.0.1 7001"
     assert await redis("PING") == [b"pong", b""]
+
+
+@pytest.mark.site(cluster_of())
+async def test_a_stopping_node_closes_the_connections_of_sentinel_clients_between_their_uses(site):
+    idle, busy = linked(site), site.connect()
+    assert await idle(ADDRESS) == ITSELF
+    assert await busy.pipeline("MULTI", "ECHO hello") == [b"OK", b"QUEUED"]
+    stop = asyncio.create_task(site.redis.see_off(60))
+    with pytest.raises(ConnectionError):
+        await idle.receive()
+    site.redis.poll()
+    assert await site.connect()(ADDRESS) == [b"127.0.0.1", b"7003"]
+    assert await busy("EXEC") == [b"hello"]
+    await stop
+    assert busy.is_closed

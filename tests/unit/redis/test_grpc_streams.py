@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from kvclient._calls.commands import _decoded
+from kvclient._calls.commands import decoded
 from kvnode.redis.execution.table import all_commands
 from kvnode.redis.protocol.replies import NULL_ARRAY, OK, CommandError, Encoded, Members, Pairs
 from kvnode.redis.server import grpc_requests
@@ -21,7 +21,7 @@ from tests.unit.runtime.builders import until
 
 def values(response):
     assert not response.HasField("failure"), response
-    return [x.error.code if x.HasField("error") else _decoded(x) for x in response.replies]
+    return [x.error.code if x.HasField("error") else decoded(x) for x in response.replies]
 
 
 async def test_commands_run_in_order_and_an_error_does_not_stop_the_later_ones(site):
@@ -229,8 +229,8 @@ async def test_one_stream_cannot_take_all_the_capacity_for_running_requests(site
 )
 def test_a_reply_survives_its_encoding(reply, expected):
     fill(node := pb.CommandReply(), reply)
-    decoded = _decoded(pb.CommandReply.FromString(node.SerializeToString()))
-    assert (decoded, type(decoded)) == (expected, type(expected))
+    result = decoded(pb.CommandReply.FromString(node.SerializeToString()))
+    assert (result, type(result)) == (expected, type(expected))
 
 
 def test_the_deepest_reply_can_be_parsed_and_a_deeper_one_is_refused():

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from kvnode.redis.isolation import watching
+from kvnode.redis.isolation import contention, key_states
 from kvnode.redis.state import watch
 from tests.unit.redis.builders import INCREMENT, PATIENT, fails, on_a_node
 
@@ -65,8 +65,48 @@ async def test_exec_runs_only_if_the_watched_key_is_unchanged(site):
         assert (await redis("MGET", written) == [b"done"]) == runs
 
 
+LARGE = {
+    "HSET": ("f{0} {0}", ["HSET k f300 x", "HINCRBY k f301 1", "HINCRBY k f301 1", "HDEL k f302"]),
+    "SADD": ("m{0}", ["SREM k m300", "SADD k m300"]),
+    "ZADD": ("{0} m{0}", ["ZINCRBY k 0.5 m300"]),
+    "RPUSH": ("{0}", ["LSET k 300 x", "LPOP k"]),
+}
+
+
+@pytest.mark.site(**PATIENT)
+@pytest.mark.parametrize("command", LARGE)
+async def test_summaries_notice_a_change_of_any_member_and_nothing_else(site, command):
+    redis, other, (member, changes) = site.connect(), site.connect(), LARGE[command]
+    await redis.pipeline(f"{command} k " + " ".join(map(member.format, range(600))))
+    for _ in range(5):  # The first of these has the summary built.
+        await redis("WATCH", "k")
+        assert await commit(redis, "SET other 1") == [b"OK"]
+    for change in changes:
+        await redis("WATCH", "k")
+        await other.pipeline(change)
+        assert await commit(redis, "SET other 1") is None, change
+
+
+@pytest.mark.site(**PATIENT)
+async def test_watchers_of_a_contended_key_take_turns(site, monkeypatch):
+    monkeypatch.setattr(contention, "WAIT_S", 60)
+    monkeypatch.setattr(contention, "_CONTENDED_S", 60)
+
+    async def add_twenty(redis):
+        results = []
+        while results.count(True) < 20:
+            _, count = await redis.pipeline("WATCH k", "HGET k count")
+            results.append(bool(await commit(redis, f"HSET k count {int(count or 0) + 1}")))
+        return results.count(False)
+
+    conflicts = await asyncio.gather(*(add_twenty(site.connect()) for _ in range(3)))
+    assert await site.connect()("HGET", "k", "count") == b"60"
+    assert sum(conflicts) < 10
+
+
 def test_a_change_of_a_large_key_is_found_at_either_end_and_where_it_was_read(monkeypatch):
-    monkeypatch.setattr(watching, "COMPARED_MEMBERS", 2)
+    monkeypatch.setattr(key_states, "COMPARED_MEMBERS", 2)
+    monkeypatch.setattr(key_states, "PLACES", {})  # There are no summaries.
 
     async def test(site):
         redis, found = site.connect(), 0

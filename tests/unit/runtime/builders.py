@@ -157,8 +157,22 @@ def run(test: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(limited())
 
 
+class _QuietService(ClientService):
+    """Sends no heartbeats. Their timer still admits the operations that are queued."""
+
+    def _send_heartbeats(self) -> None:
+        self._heartbeat_timer = None
+        self.gate.poll()
+        if self.gate.waiting:
+            self._schedule_heartbeat()
+
+
 class Site(Driven):
-    """A `Driven` node behind a gRPC server, which `async with` starts and stops."""
+    """A `Driven` node behind a gRPC server, which `async with` starts and stops.
+
+    It sends clients no heartbeats unless a test sets `client_beat_ms`. On a busy machine, one could
+    otherwise arrive in place of any response.
+    """
 
     def __init__(self, cluster: Topology | None = None, **limits: Any) -> None:
         super().__init__(cluster, **limits)
@@ -170,7 +184,8 @@ class Site(Driven):
         )
         self.broadcasts_topology = False
         self.codec = PeerCodec(self.validator, now_us)
-        self.clients = ClientService(self.node, self.validator, self.pump, self.limits)
+        service = ClientService if "client_beat_ms" in limits else _QuietService
+        self.clients = service(self.node, self.validator, self.pump, self.limits)
         self.peers = InboundLinks(self.local, self.codec, self.pump, self.limits)
         self.peer_service = PeerService(self.peers, self.pump)
         self.post.services = (self.clients, self.peers)

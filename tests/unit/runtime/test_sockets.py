@@ -87,7 +87,7 @@ def test_port_in_use_on_any_address_is_an_error(
     assert listen(f"127.0.0.1:{port}") == ["127.0.0.1"], "nothing is left listening"
 
 
-@pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
+@pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="runs only with IPv6")
 def test_ipv6_wildcard_also_accepts_ipv4(listen: Listen) -> None:
     port = free_base(1)
     assert listen(f"[::]:{port}") == ["::"]

@@ -14,7 +14,6 @@ from kvnode.core.base.batch import Family
 from kvnode.storage.data_directory import DataDirectory, DataDirectoryError
 from kvnode.storage.engine import open_engine, open_read_only
 from kvnode.storage.port import StorageError
-from kvnode.storage.rebuild import rebuild
 from kvnode.storage.rocks import Tuning
 from tests.support.processes import syncfault
 from tests.support.stores import put, set_byte
@@ -118,8 +117,3 @@ def open_spoilt(file: str, places: str) -> None:
                 store.close(clean=False)
         shutil.rmtree(copy)
     print(json.dumps(reported))
-
-
-def rebuild_store(path: str) -> None:
-    """Rebuild a store, and print the statistics."""
-    print(json.dumps(str(rebuild(Path(path), "a test", tuning=Tuning()))))

@@ -236,7 +236,7 @@ def test_read_only_and_salvage_openings_reassemble_chunked_records(path: Path) -
     store.close()
     rebuild(path, "a test", tuning=Tuning())
     with opened(path) as engine:
-        assert not engine._open_store().has_chunks
+        assert engine.multi_get(Family.RECORDS, [b"a"]) == [LARGE]
 
 
 @pytest.fixture
@@ -312,7 +312,10 @@ def test_space_of_deleted_chunks_is_reclaimed_on_an_idle_store(
             put_staged(engine, name, os.urandom(1_000_000))
         for name in names:
             engine.multi_get(Family.RECORDS, [name])
-            put(engine, (name, b"gone"))
+            batch = WriteBatch()
+            batch.put(Family.RECORDS, name, b"gone")
+            batch.freed = 1_000_000
+            engine.write(batch)
 
         def is_free() -> bool:
             engine._open_store().tidy()

@@ -3,123 +3,219 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+import time
 from contextlib import closing
 from functools import partial
 from pathlib import Path
+from random import Random
 
 import pytest
 
-from kvnode.core.base.batch import Change, Family
-from kvnode.storage import compaction_policy
-from kvnode.storage.compaction import CALM_POLLS, MERGED_FROM, Compactor
+from kvnode.core.base.batch import Family
+from kvnode.storage import compaction_run
 from kvnode.storage.compaction_policy import disk_bytes, free_bytes
+from kvnode.storage.garbage import IDLE_POLLS
+from kvnode.storage.layout import Layout
 from kvnode.storage.rocks import RocksStore, Tuning
 from tests.support.stores import small_disk, wait_until
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
 _MIB = 1 << 20
+_SMALL_BUFFERS = Tuning(write_buffer=_MIB)
 
 
-class FakeStore:
-    """A fake store with large records and ten memtable entries, which records option changes."""
-
-    def __init__(self) -> None:
-        self.written = 0
-        self.properties = {"num-entries-active-mem-table": 10}
-        self.triggers: list[str] = []
-
-    @property
-    def families(self) -> Sequence[Family]:
-        return [*Family]
-
-    def int_property(self, family: Family, name: str) -> int:
-        return self.properties.get(name, 0)
-
-    def last_write(self) -> int:
-        return self.written
-
-    def count(self) -> int:
-        return 20
-
-    def size_bytes(self) -> int:
-        return 100 << 20
-
-    def set_options(self, family: Family, options: dict[str, str]) -> None:
-        self.triggers.append(options["level0_file_num_compaction_trigger"])
-
-    def write_out(self, family: Family) -> None:
-        self.properties = {"num-running-flushes": 1}
-
-    def write(self, changes: list[Change]) -> None:
-        raise AssertionError(changes)
+@pytest.fixture
+def store(tmp_path):
+    with closing(RocksStore(tmp_path / "store", tuning=_SMALL_BUFFERS)) as opened:
+        yield opened
 
 
-def test_idle_store_forces_compaction_until_it_has_finished(
-    tmp_path: Path,
-) -> None:
-    store, compactor = FakeStore(), Compactor(tmp_path)
-    for store.written in (1, 2):
-        compactor.poll(store)
-    assert store.triggers == []
-    for _ in range(3):
-        compactor.poll(store)
-    assert store.triggers == ["1"]
-    store.properties = {}
-    compactor.poll(store)
-    assert store.triggers == ["1", str(MERGED_FROM)]
+def put(store, names, length, *, old_length=0):
+    for name in names:
+        store.write_blocking([(Family.RECORDS, name, os.urandom(length))], freed=old_length)
 
 
-def test_consecutive_range_deletions_share_one_compaction_unless_space_is_low(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Starting and stopping a forced compaction each stall the node."""
-    store, compactor = FakeStore(), Compactor(tmp_path)
-    store.properties = {}
-    for _ in range(20):
-        compactor.has_emptied = True
-        compactor.poll(store)
-    assert store.triggers == []
-    for _ in range(CALM_POLLS):
-        compactor.poll(store)
-    assert store.triggers == ["1"]
-    monkeypatch.setattr(compaction_policy, "free_bytes", lambda _: store.size_bytes() - 1)
-    short, compactor = FakeStore(), Compactor(tmp_path)
-    compactor.has_emptied = True
-    compactor.poll(short)
-    assert short.triggers == ["1"]
+def delete(store, names, length):
+    store.write_blocking(
+        [(Family.RECORDS, name, None) for name in names], freed=length * len(names)
+    )
 
 
-def test_write_ahead_log_of_deleted_records_is_removed_when_idle(tmp_path: Path) -> None:
+def scattered(count, seed=0):
+    chance = Random(seed)
+    return [chance.randbytes(8) for _ in range(count)]
+
+
+def compact(store):
+    store.compactor.request()
+    wait_until(lambda: store.compactor.progress().state != "running")
+    return store.compactor.progress()
+
+
+def wait_for_size(store, size):
+    def has_shrunk():
+        store.tidy()
+        return store.size_bytes() < size
+
+    wait_until(has_shrunk)
+
+
+@pytest.mark.parametrize("length", long_except([2_000, 20_000, 200_000], 2_000, 200_000))
+def test_deleted_values_are_reported_and_reclaimed_beside_many_small_ones(store, length):
+    large = scattered(10 * _MIB // length)
+    put(store, scattered(6_000, seed=1), 20)
+    put(store, large, length)
+    compact(store)
+    delete(store, large[::2], length)
+    store.compactor.garbage.measure(store)
+    assert store.compactor.garbage.reclaimable == pytest.approx(5 * _MIB, rel=0.1)
+    wait_for_size(store, 6 * _MIB)
+    assert {len(value) for value in store.get(Family.RECORDS, large[1::2])} == {length}
+    wait_until(lambda: store.compactor.garbage.reclaimable < _MIB // 10)
+
+
+def test_the_reclaimable_bytes_of_compressed_records_are_those_on_disk(store):
+    names = scattered(4_000)
+    store.write_blocking([(Family.RECORDS, name, os.urandom(500) * 8) for name in names])
+    compact(store)
+    size = store.size_bytes()
+    delete(store, names[::4], 4_000)
+    store.compactor.garbage.measure(store)
+    assert store.compactor.garbage.reclaimable == pytest.approx(size / 4, rel=0.15)
+
+
+def test_overwritten_values_are_reclaimed_only_once_the_overwrites_end(store, caplog):
+    caplog.set_level("INFO")
+    names = scattered(50)
+    put(store, names, 200_000)
+    for at in range(3 * IDLE_POLLS):
+        put(store, Random(at).sample(names, 5), 200_000, old_length=200_000)
+        store.tidy()
+    assert "compacted" not in caplog.text
+    wait_for_size(store, 12 * _MIB)
+
+
+def test_values_deleted_during_a_compaction_are_not_reported_once_it_has_freed_them(
+    store, monkeypatch
+):
+    names = scattered(50)
+    put(store, names, 200_000)
+    compact(store)
+    run = compaction_run.CompactionRun.run
+    monkeypatch.setattr(
+        compaction_run.CompactionRun,
+        "run",
+        lambda self: (delete(store, names[::2], 200_000), run(self)),
+    )
+    compact(store)
+    assert store.compactor.garbage.reclaimable < _MIB // 10
+
+
+def test_a_restart_does_not_forget_what_was_deleted(tmp_path):
+    names = scattered(500)
+    with closing(RocksStore(tmp_path, tuning=Tuning())) as store:
+        put(store, names, 20_000)
+        compact(store)
+        store.write_blocking([(Family.RECORDS, name, b"") for name in names[:200]], freed=4_000_000)
+        store.compactor.garbage.measure(store)
+    with closing(RocksStore(tmp_path, tuning=Tuning())) as store:
+        wait_for_size(store, 7 * _MIB)
+
+
+@pytest.mark.parametrize("text", [b"", b"1", b"\xff 2", b"1 2 3"])
+def test_unreadable_counts_start_from_zero(tmp_path, text):
+    (tmp_path / "kvnode-garbage").write_bytes(text)
+    with closing(RocksStore(tmp_path, tuning=Tuning())) as store:
+        store.tidy()
+        assert store.compactor.garbage.reclaimable == 0
+
+
+def test_write_ahead_log_of_deleted_records_is_removed_when_idle(tmp_path):
     """A log stays on disk for as long as any column family has changes in it that are unflushed."""
-    with closing(RocksStore(tmp_path / "store", tuning=Tuning())) as store:
-        names = [b"%08d" % number for number in range(4_000)]
+    with closing(RocksStore(tmp_path, tuning=Tuning())) as store:
+        names = scattered(4_000)
         store.write_blocking([(Family.TOMBSTONES, b"index", b"entry")])
-        store.write_blocking([(Family.RECORDS, name, os.urandom(1_000)) for name in names])
-        store.write_blocking([(Family.RECORDS, name, None) for name in names])
-        (log,) = (tmp_path / "store").glob("*.log")
+        put(store, names, 1_000)
+        delete(store, names, 1_000)
+        (log,) = tmp_path.glob("*.log")
 
-        def is_removed() -> bool:
+        def is_removed():
             store.tidy()
             return not log.exists()
 
         wait_until(is_removed)
 
 
-def test_range_deletion_is_compacted_even_on_a_large_disk(tmp_path: Path) -> None:
-    """RocksDB counts a range deletion as one change, which would never trigger a compaction."""
-    with closing(RocksStore(tmp_path / "store", tuning=Tuning(write_buffer=4 * _MIB))) as store:
-        for first in range(0, 20_000, 1_000):
-            names = [b"%08d" % number for number in range(first, first + 1_000)]
-            store.write_blocking([(Family.RECORDS, name, os.urandom(1_000)) for name in names])
-        store.write_blocking([], [(Family.RECORDS, b"", b"%08d" % 15_000)])
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("length", [2_000, 200_000])
+def test_the_space_of_a_deleted_range_is_reclaimed(tmp_path, length, restarts):
+    store = RocksStore(tmp_path, tuning=_SMALL_BUFFERS)
+    put(store, scattered(12 * _MIB // length), length)
+    compact(store)
+    store.write_blocking([], [(Family.RECORDS, b"\x40", b"\xa0")])
+    if restarts:
+        store.close()
+        store = RocksStore(tmp_path, tuning=_SMALL_BUFFERS)
+    with closing(store):
+        wait_for_size(store, 9 * _MIB)
 
-        def is_given_back() -> bool:
-            store.tidy()
-            return store.size_bytes() < 12 * _MIB
 
-        wait_until(is_given_back)
+def test_a_deleted_range_rewrites_only_the_tables_that_overlap_it(store):
+    put(store, scattered(6_000), 2_000)
+    compact(store)
+    before, size = Layout(store, Family.RECORDS).last_tables(), store.size_bytes()
+    files = {*Path(store._db.path()).glob("*.sst")}
+    store.write_blocking([], [(Family.RECORDS, b"", b"\x08")])
+    wait_for_size(store, size - 200_000)
+    assert len(before) > 4
+    assert sum(not file.exists() for file in files) <= 2
+
+
+def test_blob_files_are_rewritten_only_after_the_last_of_many_deleted_ranges(store):
+    put(store, scattered(120), 100_000)
+    compact(store)
+    files = {file.number for file in Layout(store, Family.RECORDS).blob_files()}
+    for first in range(0, 96, 4):
+        store.write_blocking([], [(Family.RECORDS, bytes([first]), bytes([first + 4]))])
+        store.tidy()
+        time.sleep(0.05)
+    assert {file.number for file in Layout(store, Family.RECORDS).blob_files()} <= files
+    wait_for_size(store, 9 * _MIB)
+
+
+def test_a_requested_compaction_works_in_steps_and_keeps_every_value(store, monkeypatch):
+    monkeypatch.setattr(compaction_run, "step_bytes", lambda _: 2 * _MIB)
+    monkeypatch.setattr(compaction_run, "_BLOBS_PER_TABLE_BYTE", 0)
+    small, large = scattered(3_000), scattered(60, seed=1)
+    put(store, small, 2_000)
+    put(store, large, 100_000)
+    delete(store, small[::2] + large[::2], 0)  # Nothing reports these sizes.
+    progress = compact(store)
+    assert (progress.state, progress.done_bytes) == ("done", progress.total_bytes)
+    assert store.size_bytes() < 6_400_000
+    assert None not in store.get(Family.RECORDS, small[1::2] + large[1::2])
+
+
+def test_a_compaction_without_enough_free_space_fails_and_says_so(store, monkeypatch):
+    put(store, scattered(1_000), 2_000)
+    compact(store)
+    monkeypatch.setattr(compaction_run, "free_bytes", lambda _: 1_000)
+    progress = compact(store)
+    assert progress.state == "failed"
+    assert "1,000 are free" in progress.why
+
+
+def test_a_store_closes_during_a_compaction_and_keeps_its_data(tmp_path):
+    names = scattered(200)
+    for length in (100_000, 20_000, 50_000):
+        with closing(RocksStore(tmp_path, tuning=_SMALL_BUFFERS)) as store:
+            put(store, names, length)
+            store.compactor.request()
+            put(store, [b"last"], length)
+        with closing(RocksStore(tmp_path, tuning=_SMALL_BUFFERS)) as store:
+            assert {*map(len, store.get(Family.RECORDS, [*names, b"last"]))} == {length}
 
 
 @pytest.mark.root
@@ -133,7 +229,7 @@ def test_disk_regains_its_space_each_time_it_is_filled_and_emptied(
         for _ in range(3):
             names = _fill(store, disk, length)
             counts.append(len(names))
-            store.write_blocking([(Family.RECORDS, name, None) for name in names])
+            delete(store, names, length)
             wait_until(partial(_is_empty_after_tidying, store, disk))
     assert min(counts) > 0.9 * max(counts)
 
@@ -143,7 +239,9 @@ def test_space_of_values_replaced_by_smaller_ones_is_reclaimed_when_idle(tmp_pat
     """This happens when tombstones replace values, and stay because a replica is down."""
     with small_disk(tmp_path / "disk", 64) as disk, closing(_store_on(disk)) as store:
         names = _fill(store, disk, 200_000)
-        store.write_blocking([(Family.RECORDS, name, b"gone") for name in names])
+        store.write_blocking(
+            [(Family.RECORDS, name, b"gone") for name in names], freed=200_000 * len(names)
+        )
         wait_until(partial(_is_empty_after_tidying, store, disk))
 
 
@@ -151,13 +249,10 @@ def test_space_of_values_replaced_by_smaller_ones_is_reclaimed_when_idle(tmp_pat
 def test_deleting_half_of_the_records_leaves_half_of_the_disk_free(tmp_path: Path) -> None:
     """Every blob file still has live records, and there is no space to rewrite all of them at
     once.
-
-    Collection may stop when a quarter of the files is garbage. The remaining 23 MiB of records
-    then take less than 31 MiB.
     """
     with small_disk(tmp_path / "disk", 64) as disk, closing(_store_on(disk)) as store:
         names = _fill(store, disk, 200_000, leave=18 * _MIB)
-        store.write_blocking([(Family.RECORDS, name, None) for name in names[::2]])
+        delete(store, names[::2], 200_000)
 
         def is_half_free() -> bool:
             store.tidy()

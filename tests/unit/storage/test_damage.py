@@ -12,8 +12,10 @@ import pytest
 import rocksdict
 
 from kvnode.core.base.batch import Family, WriteBatch
+from kvnode.storage.damage import has_loss
 from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.engine import open_engine
+from kvnode.storage.old_stores import old_stores
 from kvnode.storage.port import ReadFailure, StorageDamaged, StorageFenced, StorageFull
 from kvnode.storage.rocks import BLOB_BYTES, COLUMNS, RocksStore, Tuning
 from kvnode.storage.wal_tail import tail_of
@@ -23,10 +25,12 @@ from tests.support.stores import (
     copy_live,
     copy_of_live_log,
     flip_bit,
+    garble,
     harm,
     key,
     make_large,
     make_table,
+    newest,
     opened,
     put,
     records,
@@ -56,32 +60,29 @@ def _open_in_mode(path: Path, mode: rocksdict.DBRecoveryMode | None) -> int:
         store.close()
 
 
-def test_bit_flip_in_a_synced_log_is_reported_and_earlier_writes_are_kept(path: Path) -> None:
+def test_a_damaged_log_loses_only_the_damaged_write_and_a_copy_is_kept(path: Path) -> None:
     log = copy_of_live_log(path, writes=100)
-    flip_bit(log, log.stat().st_size // 2)
-    with opened(log.parent) as engine:
-        left = records(engine)
-        assert len(engine.damage) == 1
-        assert "Corruption" in engine.damage[0]
-        assert log.name in engine.damage[0]
-    assert 0 < len(left) < 100
-    assert sorted(left) == [key(number) for number in range(len(left))]
-
-
-def test_damage_is_reported_at_every_opening_until_it_is_cleared(path: Path) -> None:
-    """After the log is truncated the store looks healthy, so the damage is recorded first."""
-    log = copy_of_live_log(path, writes=10)
-    flip_bit(log, log.stat().st_size // 2)
-    with opened(log.parent) as engine:
-        reported = engine.damage
-    for _ in range(2):
+    garble(log, log.read_bytes().index(key(50)))
+    content = log.read_bytes()
+    for _ in range(2):  # The repaired log looks healthy, so the loss is recorded first.
         with opened(log.parent) as engine:
-            assert engine.damage == reported != ()
+            assert [*records(engine)] == [key(number) for number in range(100) if number != 50]
+            assert has_loss(engine.damage)
+    assert (old_stores(log.parent)[0] / log.name).read_bytes() == content
     with opened(log.parent) as engine:
         engine.forget_damage()
-        assert engine.damage == ()
     with opened(log.parent) as engine:
         assert engine.damage == ()
+
+
+@pytest.mark.parametrize("pattern", ["*.log", "MANIFEST-*", "CURRENT"])
+def test_one_flipped_bit_in_a_log_or_the_manifest_costs_nothing(path: Path, pattern: str) -> None:
+    store = copy_of_live_log(path, writes=10).parent
+    file = newest(store, pattern)
+    content = file.read_bytes()
+    flip_bit(file, len(content) // 2)
+    with opened(store) as engine:
+        assert (len(records(engine)), engine.damage) == (10, ())
 
 
 def test_rocksdb_default_recovery_mode_silently_accepts_a_damaged_log(path: Path) -> None:
@@ -128,7 +129,7 @@ def test_corrupt_last_record_is_reported_and_is_the_only_loss(path: Path) -> Non
     damage.
     """
     log = copy_of_live_log(path, writes=10)
-    flip_bit(log, log.stat().st_size - 10)
+    garble(log, log.stat().st_size - 10)
     with opened(log.parent) as engine:
         assert len(engine.damage) == 1
         assert len(records(engine)) == 9
@@ -165,7 +166,7 @@ def test_no_family_is_ahead_of_another_after_a_damaged_log(path: Path) -> None:
     copy = copy_live(path)
     engine.close(clean=False)
     for log in copy.glob("*.log"):
-        flip_bit(log, log.stat().st_size // 2)
+        garble(log, log.stat().st_size // 2)
     with opened(copy) as engine:
         assert engine.damage
         node_clock = engine.scan(Family.FLOORS, b"", None, 1_000)
@@ -239,7 +240,7 @@ def test_truncated_manifest_is_missed_by_rocksdb_but_breaks_the_seal(
             quiet += len(records(engine)) < COUNT and not engine.damage
     assert quiet > 0, "it was told, or nothing was missing"
     os.truncate(manifest, manifest.stat().st_size - 1)
-    assert manifest.name in folder.check_seal()
+    assert manifest.name in folder.changed_files()
     folder.close()
 
 

@@ -172,7 +172,7 @@ def test_new_directory_and_its_parents_are_synced(
 def test_unchanged_store_matches_its_seal(tmp_path: Path) -> None:
     fill_store(tmp_path / "n1" / "store")
     with_folder(tmp_path, DataDirectory.mark_clean_stop)
-    assert with_folder(tmp_path, DataDirectory.check_seal) == ""
+    assert with_folder(tmp_path, DataDirectory.changed_files) == []
     with_folder(tmp_path, DataDirectory.break_seal)
     assert with_folder(tmp_path, DataDirectory.take_clean_stop) is True
 
@@ -189,10 +189,10 @@ def test_changed_file_is_reported_by_name_until_the_seal_is_discarded(
     else:
         file.write_bytes(file.read_bytes()[:-1] if change == "cut" else b"12345678901")
     for _ in range(2):  # the node may crash before it has recorded the mismatch
-        wrong = with_folder(tmp_path, DataDirectory.check_seal)
-        assert wrong == f"files changed since the clean stop: {name}"
+        wrong = with_folder(tmp_path, DataDirectory.changed_files)
+        assert wrong == [name]
     with_folder(tmp_path, DataDirectory.break_seal)
-    assert with_folder(tmp_path, DataDirectory.check_seal) == ""
+    assert with_folder(tmp_path, DataDirectory.changed_files) == []
 
 
 def test_seal_covers_the_content_of_current_but_not_rocksdbs_info_log(tmp_path: Path) -> None:
@@ -200,20 +200,20 @@ def test_seal_covers_the_content_of_current_but_not_rocksdbs_info_log(tmp_path: 
     with_folder(tmp_path, DataDirectory.mark_clean_stop)
     (store / "LOG").write_bytes(b"other notes")
     (store / "CURRENT").write_bytes(b"0123456780")
-    wrong = with_folder(tmp_path, DataDirectory.check_seal)
-    assert wrong == "files changed since the clean stop: CURRENT"
+    wrong = with_folder(tmp_path, DataDirectory.changed_files)
+    assert wrong == ["CURRENT"]
 
 
 def test_unreadable_seal_counts_as_a_mismatch(tmp_path: Path) -> None:
     fill_store(tmp_path / "n1" / "store")
     with_folder(tmp_path, DataDirectory.mark_clean_stop)
     (tmp_path / "n1" / "clean-stop").write_text("{")
-    assert "files changed since the clean stop" in with_folder(tmp_path, DataDirectory.check_seal)
+    assert with_folder(tmp_path, DataDirectory.changed_files)
 
 
 def test_without_a_clean_stop_nothing_is_sealed(tmp_path: Path) -> None:
     fill_store(tmp_path / "n1" / "store")
-    assert with_folder(tmp_path, DataDirectory.check_seal) == ""
+    assert with_folder(tmp_path, DataDirectory.changed_files) == []
     with_folder(tmp_path, DataDirectory.break_seal)
     assert with_folder(tmp_path, DataDirectory.take_clean_stop) is False
 
@@ -228,7 +228,7 @@ def test_a_file_that_cannot_be_read_breaks_the_seal(
 
     monkeypatch.setattr(hashlib, "file_digest", fail)
     with_folder(tmp_path, DataDirectory.mark_clean_stop)  # it is unreadable during sealing too
-    assert "CURRENT" in with_folder(tmp_path, DataDirectory.check_seal)
+    assert "CURRENT" in with_folder(tmp_path, DataDirectory.changed_files)
 
 
 def test_store_that_once_existed_is_reported_as_missing(tmp_path: Path) -> None:

@@ -33,11 +33,11 @@ class FailingStore(ChunkedStore):
     next_write: str | None = None
     next_sync: str | None = None
 
-    def write(self, changes: list[Change], ranges: Sequence[Range] = ()) -> None:
+    def write(self, changes: list[Change], ranges: Sequence[Range] = (), freed: int = 0) -> None:
         text, self.next_write = self.next_write, None
         if text is not None:
             raise translate(Exception(text))
-        super().write(changes, ranges)
+        super().write(changes, ranges, freed)
 
     def sync(self) -> None:
         text, self.next_sync = self.next_sync, None

@@ -11,28 +11,41 @@ from pathlib import Path
 import pytest
 
 from kvnode.core.base.batch import Family, WriteBatch
+from kvnode.core.base.spans import EVERYTHING, single
 from kvnode.core.jobs.keyspace_cleanup import CLEANED
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.replica.journal_format import STATE, block_key
+from kvnode.core.replica.lost_ranges import UNREADABLE, decode_spans
 from kvnode.core.versions.dvvset import Context, Dot, Record
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import encode, make_version
 from kvnode.storage import rebuild as rebuilding
+from kvnode.storage.damage import has_loss
 from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.durable import sync_folder
 from kvnode.storage.engine import open_engine
+from kvnode.storage.old_stores import old_stores
 from kvnode.storage.port import ReadFailure, StorageDamaged, StorageFull
 from kvnode.storage.rebuild import (
     REBUILDS_MAX,
-    _end_of_gap,
     finish_rebuild,
-    forget_old,
-    old_store,
+    forget_rebuilds,
+    narrow_damage,
     rebuild,
 )
 from kvnode.storage.rocks import BLOB_BYTES, Tuning
+from kvnode.storage.unreadable import end_of_gap, first_unreadable
 from tests.support.scale import scaled
-from tests.support.stores import flip_bit, harm, newest, opened, put, records, small_disk
+from tests.support.stores import (
+    flip_bit,
+    harm,
+    newest,
+    opened,
+    put,
+    put_staged,
+    records,
+    small_disk,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -85,18 +98,67 @@ def largest_table(path: Path) -> Path:
     return max(path.glob("*.sst"), key=lambda file: file.stat().st_size)
 
 
-def test_rebuild_keeps_the_records_around_each_bad_block(path: Path) -> None:
-    """An iterator cannot pass a bad block, so the rebuild searches for the next readable key."""
+def lost(path: Path):
+    """Return the ranges that a rebuilt store reports as lost."""
+    with opened(path) as engine:
+        (found,) = engine.multi_get(Family.META, [UNREADABLE])
+    return decode_spans(found) if found else ()
+
+
+def is_in(spans, key: bytes) -> bool:
+    return any(start <= key < end for start, end in spans)
+
+
+def write_table(path: Path, changes: dict[bytes, bytes | None], family=Family.RECORDS) -> Path:
+    """Add one table to a store, and return it."""
+    batch = WriteBatch()
+    batch.changes += [(family, key, value) for key, value in changes.items()]
+    with opened(path) as engine:
+        engine.write(batch)
+    return newest(path, "*.sst")
+
+
+def test_rebuild_loses_only_the_bad_blocks_and_reports_their_ranges(path: Path) -> None:
     pairs = fill(path)
     table = largest_table(path)
     for eighth in (1, 3, 5):
         flip_bit(table, eighth * table.stat().st_size // 8)
-    salvage = rebuild(path, "a bad block", tuning=TUNING)
-    kept = held(path)
-    assert salvage.gaps == 3
-    assert kept.items() <= pairs.items()
-    assert COUNT - 3 * 100 < len(kept) < COUNT
-    assert salvage.damaged == 0
+    rebuild(path, "a bad block", tuning=TUNING)
+    spans = lost(path)
+    assert len(spans) == 3
+    assert held(path) == {key: data for key, data in pairs.items() if not is_in(spans, key)}
+    assert COUNT - 3 * 40 < len(held(path)) < COUNT
+
+
+def test_a_bad_block_in_a_small_table_hides_no_other_table(path: Path) -> None:
+    pairs = fill(path, 1_000)
+    overwritten, deleted = record(5, times=11), record(6)[0]
+    small = dict(record(number) for number in range(1_000, 1_008))
+    flip_bit(write_table(path, small | dict([overwritten, (deleted, None)])), 20)
+    rebuild(path, "a bad block", tuning=TUNING)
+    del pairs[overwritten[0]], pairs[deleted]  # Their older values must not return.
+    assert held(path) == pairs
+    assert all(is_in(lost(path), key) for key in (*small, overwritten[0], deleted))
+
+
+def test_the_deletes_in_the_intact_blocks_of_a_damaged_table_still_count(path: Path) -> None:
+    pairs = fill(path)
+    changes = {key: None if at % 4 == 0 else pairs[key] for at, key in enumerate(pairs)}
+    table = write_table(path, changes)
+    flip_bit(table, table.stat().st_size // 2)
+    rebuild(path, "a bad block", tuning=TUNING)
+    spans = lost(path)
+    assert held(path) == {x: data for x, data in changes.items() if data and not is_in(spans, x)}
+
+
+@pytest.mark.parametrize("damage", ["cut", "missing"])
+def test_a_table_that_cannot_be_opened_costs_no_key_of_another(path: Path, damage: str) -> None:
+    pairs = fill(path, 500)
+    newer = dict(record(number) for number in range(500, 600))
+    harm(write_table(path, newer), damage)
+    assert not rebuild(path, "a table is not whole", tuning=TUNING).has_lost_state
+    assert held(path) == pairs
+    assert all(is_in(lost(path), key) for key in newer)
 
 
 @pytest.mark.parametrize("damage", ["flipped", "cut", "missing"])
@@ -107,118 +169,90 @@ def test_rebuild_keeps_all_records_except_unreadable_large_ones(path: Path, dama
     put(engine, *small.items(), *large.items())
     engine.close()
     harm(newest(path, "*.blob"), damage)
-    salvage = rebuild(path, "large values do not read", tuning=TUNING)
+    rebuild(path, "large values do not read", tuning=TUNING)
     kept = held(path)
     assert small.items() <= kept.items() <= (small | large).items()
     assert len(kept) == len(small) + (len(large) - 1 if damage == "flipped" else 0)
-    assert salvage.gaps == len(large) + len(small) - len(kept)
+    assert lost(path) == tuple(map(single, sorted(large.keys() - kept.keys())))
 
 
-def test_rebuild_keeps_metadata_hints_and_conflict_log_but_not_node_clock_or_trees(
-    path: Path,
-) -> None:
-    fill(path)
-    rebuild(path, "doubt", tuning=TUNING)
+def test_a_damaged_chunk_costs_only_its_record_and_no_copy_of_the_others(path: Path) -> None:
+    large = dict(record(number, times=3 * BLOB_BYTES) for number in range(5))
     with opened(path) as engine:
-        found = {family: engine.scan(family, b"entry", b"entrz", 9) for family in Family}
-    kept = [family for family in Family if found[family]]
-    assert kept == [Family.META, Family.HINTS, Family.CONFLICT_LOG]
+        for key, data in large.items():
+            put_staged(engine, key, data)
+    harm(blob := newest(path, "*.blob"), "flipped")
+    rebuild(path, "a chunk does not read", tuning=TUNING)
+    (gone,) = large.keys() - held(path).keys()
+    assert lost(path) == (single(gone),)
+    assert [file.stat().st_nlink for file in path.glob("*.blob")] == [2]
+    assert (old_stores(path)[0] / blob.name).exists()
 
 
-@pytest.mark.parametrize("key", [CLEANED, STATE, block_key(b"default", 1)])
-def test_rebuild_omits_the_cleanup_progress_and_the_journal(path: Path, key: bytes) -> None:
-    fill(path, 1)
-    with opened(path) as engine:
-        batch = WriteBatch()
-        batch.put(Family.META, key, b"up to here")
-        engine.write(batch)
-    rebuild(path, "a test", tuning=TUNING)
-    with opened(path) as engine:
-        assert engine.multi_get(Family.META, [key, b"entry"]) == [None, b"META"]
-
-
-def test_rebuild_recreates_the_conflict_index_from_the_records(path: Path) -> None:
-    alive, torn, dead = record(1), record(2, siblings=2), record(3, is_tombstone=True)
-    engine = open_engine(path)
-    batch = WriteBatch()
-    for key, data in (alive, torn, dead):
-        batch.put(Family.RECORDS, key, data)
-    engine.write(batch)
-    engine.close()
-    rebuild(path, "doubt", tuning=TUNING)
-    with opened(path) as engine:
-        assert engine.scan(Family.CONFLICTS, b"", None, 9) == [(torn[0], b"")]
-        # The tombstone index is recreated with the trees
-        # (kvnode.core.jobs.antientropy.tree_rebuild).
-        assert engine.scan(Family.TOMBSTONES, b"", None, 9) == []
-
-
-def test_rebuild_drops_a_record_with_a_bad_checksum_in_a_valid_block(path: Path) -> None:
-    sound, spoilt = record(1), record(2)
-    engine = open_engine(path)
-    batch = WriteBatch()
-    batch.put(Family.RECORDS, *sound)
-    batch.put(Family.RECORDS, spoilt[0], spoilt[1][:-1] + b"?")
-    engine.write(batch)
-    engine.close()
-    salvage = rebuild(path, "a bad checksum", tuning=TUNING)
-    assert (salvage.kept, salvage.damaged) == (1, 1)
-    assert held(path) == dict([sound])
-
-
-def test_rebuilt_store_reports_damage_until_it_is_cleared(path: Path) -> None:
-    fill(path, 10)
-    rebuild(path, "two\nlines", tuning=TUNING)
-    for _ in range(2):
-        with opened(path) as engine:
-            (line,) = engine.damage
-            kept = "13 entries kept, 0 damaged records dropped, 0 unreadable ranges"
-            assert line == f"rebuilt: two lines; {kept}"
-    with opened(path) as engine:
-        engine.forget_damage()
-    forget_old(path)
+@pytest.mark.parametrize(
+    ("family", "cleared"),
+    [
+        (Family.FLOORS, {Family.FLOORS}),
+        (Family.TREES, {Family.TREES}),
+        (Family.TOMBSTONES, {Family.TOMBSTONES, Family.TREES}),
+        (Family.CONFLICTS, {Family.CONFLICTS}),
+        (Family.HINTS, set()),
+    ],
+)
+def test_damage_outside_the_records_puts_none_in_doubt(path: Path, family, cleared) -> None:
+    pairs = fill(path, 10)
+    flip_bit(write_table(path, {b"other": b"entry"}, family), 3)
+    narrow_damage(path, rebuild(path, "a bad block", tuning=TUNING))
+    assert (held(path), lost(path)) == (pairs, ())
     with opened(path) as engine:
         assert engine.damage == ()
-    assert [each.name for each in path.parent.iterdir()] == [path.name]
+        assert {each for each in Family if not engine.scan(each, b"", None, 1)} == cleared
 
 
-@pytest.mark.parametrize("missing", ["MANIFEST-*", "CURRENT"])
-def test_store_that_cannot_be_opened_is_set_aside_and_replaced_by_an_empty_one(
-    path: Path, missing: str
-) -> None:
+def test_damaged_metadata_is_reported_until_it_is_cleared_and_costs_the_journal(path: Path) -> None:
+    dropped = dict.fromkeys([CLEANED, STATE, block_key(b"default", 1)], b"up to here")
+    write_table(path, dropped | {b"entry": b"kept"}, Family.META)
+    flip_bit(write_table(path, {b"other": b"entry"}, Family.META), 3)
+    narrow_damage(path, rebuild(path, "two\nlines", tuning=TUNING))
+    for _ in range(2):
+        with opened(path) as engine:
+            assert engine.damage[0].startswith("rebuilt: two lines; ")
+            assert engine.scan(Family.META, b"", None, 9) == [(b"entry", b"kept")]
+    with opened(path) as engine:
+        engine.forget_damage()
+    with opened(path) as engine:
+        assert engine.damage == ()
+
+
+def test_a_damaged_conflict_index_is_recreated_from_the_valid_records(path: Path) -> None:
+    alive, torn, spoilt = record(1), record(2, siblings=2), record(3)
+    write_table(path, dict([alive, torn, (spoilt[0], spoilt[1][:-1] + b"?")]))
+    flip_bit(write_table(path, {torn[0]: b""}, Family.CONFLICTS), 3)
+    rebuild(path, "doubt", tuning=TUNING)
+    assert (held(path), lost(path)) == (dict([alive, torn]), (single(spoilt[0]),))
+    with opened(path) as engine:
+        assert engine.scan(Family.CONFLICTS, b"", None, 9) == [(torn[0], b"")]
+
+
+def test_store_that_cannot_be_opened_is_set_aside_and_replaced_by_an_empty_one(path: Path) -> None:
     fill(path)
-    newest(path, missing).unlink()
+    newest(path, "MANIFEST-*").unlink()
     with pytest.raises(StorageDamaged):
         open_engine(path)
-    assert list(path.glob("*.sst"))
-    salvage = rebuild(path, "it cannot be opened", tuning=TUNING)
-    assert salvage.is_empty
-    assert held(path) == {}
-    assert len(list(old_store(path).glob("*.sst"))) > 0
+    assert rebuild(path, "it cannot be opened", tuning=TUNING).has_lost_state
+    assert (held(path), lost(path)) == ({}, EVERYTHING)
+    assert [*old_stores(path)[0].glob("*.sst")]
 
 
-@pytest.mark.parametrize("damage", ["cut", "missing"])
-def test_truncated_or_missing_table_does_not_affect_other_column_families(
-    path: Path, damage: str
-) -> None:
-    fill(path)
-    harm(largest_table(path), damage)
-    rebuild(path, "a table is not whole", tuning=TUNING)
-    with opened(path) as engine:
-        assert engine.multi_get(Family.META, [b"entry"]) == [b"META"]
-        assert not any(isinstance(one, ReadFailure) for one in engine.multi_get(Family.META, [b""]))
-
-
-def test_one_old_store_is_kept_and_consecutive_rebuilds_are_limited(path: Path) -> None:
+def test_every_old_store_is_kept_and_consecutive_rebuilds_are_limited(path: Path) -> None:
     fill(path, 10)
     for number in range(REBUILDS_MAX):
         rebuild(path, f"damage {number}", tuning=TUNING)
-    beside = sorted(each.name for each in path.parent.iterdir())
-    assert beside == ["store", "store.old", "store.rebuilds"]
+    assert len(old_stores(path)) == REBUILDS_MAX
     with pytest.raises(StorageDamaged, match=r"rebuilt 5 times.*damage 5"):
         rebuild(path, "damage 5", tuning=TUNING)
     assert len(held(path)) == 10
-    forget_old(path)
+    forget_rebuilds(path)
     rebuild(path, "much later", tuning=TUNING)
 
 
@@ -239,15 +273,12 @@ def test_copy_to_another_disk_can_be_rebuilt_as_the_error_advises(path: Path) ->
     assert held(other / path.name) == pairs
 
 
-@pytest.mark.parametrize("step", range(6))
+@pytest.mark.parametrize("step", range(5))
 def test_a_crash_at_any_step_leaves_the_old_store_or_the_finished_new_one(
     path: Path, monkeypatch: pytest.MonkeyPatch, step: int
 ) -> None:
-    """The steps are the renames, removals and syncs of the swap. The next start cleans up."""
+    """The steps are the renames and syncs of the swap. The next start cleans up."""
     pairs = fill(path, 50)
-    rebuild(path, "earlier", tuning=TUNING)  # so that there is an old store to remove
-    with opened(path) as engine:
-        engine.forget_damage()
     left = [step]
 
     def dying(real: object) -> object:
@@ -262,19 +293,12 @@ def test_a_crash_at_any_step_leaves_the_old_store_or_the_finished_new_one(
     with monkeypatch.context() as patch:
         patch.setattr(rebuilding, "sync_folder", dying(sync_folder))
         patch.setattr(Path, "rename", dying(Path.rename))
-        real_swap, real_remove = rebuilding._swap, shutil.rmtree
-
-        def swap(store: Path, new: Path) -> None:
-            patch.setattr(shutil, "rmtree", dying(real_remove))
-            real_swap(store, new)
-
-        patch.setattr(rebuilding, "_swap", swap)
         # Like a real crash, this leaves the new directory behind.
         try:
             rebuild(path, "now", tuning=TUNING)
-            assert step == 5, "no step is left to die at"
+            assert step == 4, "no step is left to die at"
         except Crash:
-            assert step < 5
+            assert step < 4
     finish_rebuild(path)
     assert held(path) == pairs
     with opened(path) as engine:
@@ -291,48 +315,63 @@ def test_unfinished_rebuild_is_discarded(path: Path) -> None:
 
 
 @pytest.mark.root
-def test_rebuild_without_enough_space_leaves_the_old_store_unchanged(tmp_path: Path) -> None:
-    with small_disk(tmp_path / "disk", 16) as disk:
+def test_without_space_the_records_are_set_aside_only_if_peers_can_refill_them(
+    tmp_path: Path,
+) -> None:
+    with small_disk(tmp_path / "disk", 32) as disk:
         store = disk / "store"
-        engine = open_engine(store, min_free_bytes=0)
-        key, _ = record(1)
-        value = os.urandom(6 << 20)
-        one = make_version(
-            key, dot=Dot(1, 1), timestamp=Timestamp(1), write_id=bytes(16), value=value
-        )
-        batch = WriteBatch()
-        batch.put(Family.RECORDS, key, encode(key, Record(Context({1: 1}), (one,), ())))
-        engine.write(batch)
-        engine.close()
-        (disk / "ballast").write_bytes(bytes(3 << 20))
-        before = sorted(file.name for file in store.iterdir() if not file.match("LOG*"))
+        write_table(store, {b"entry": b"kept"}, Family.META)
+        table = write_table(store, {os.urandom(200): os.urandom(40_000) for _ in range(200)})
+        (disk / "ballast").write_bytes(bytes(18 << 20))
+        flip_bit(table, 20)
+        before = {file.name: file.read_bytes() for file in store.glob("0*")}
         with pytest.raises(StorageFull):
             rebuild(store, "damage", tuning=TUNING)
-        assert sorted(file.name for file in store.iterdir() if not file.match("LOG*")) == before
+        assert {file.name: file.read_bytes() for file in store.glob("0*")} == before
         assert not (disk / "store.new").exists()
 
-
-# --- the end of an unreadable range ---------------------------------------------------------------
-
-
-def _number(place: bytes) -> int:
-    return int.from_bytes(place)
+        assert not rebuild(store, "damage", tuning=TUNING, has_peers=True).has_lost_state
+        assert (held(store), lost(store), [*store.glob("*.blob")]) == ({}, EVERYTHING, [])
+        assert {file.name: file.read_bytes() for file in disk.glob("store.old/0*")} == before
 
 
-@pytest.mark.parametrize("first", [0, 5, 1 << 64, (1 << 128) - 300])
-@pytest.mark.parametrize("length", [1, 2, 255, 1 << 40, 1 << 127])
-def test_the_end_of_a_gap_is_found_exactly_and_within_few_probes(first: int, length: int) -> None:
-    probes = 0
+# --- the bounds of an unreadable range ------------------------------------------------------------
 
-    def reads_at(place: bytes) -> bool:
-        nonlocal probes
-        probes += 1
-        return _number(place) >= first + length
 
-    end = _end_of_gap(reads_at, first.to_bytes(16) + b"and more")
-    expected = first + length if first + length < 1 << 128 else None
-    assert (None if end is None else _number(end)) == expected
-    assert probes <= 256
+class OneGap:
+    """A store without entries, whose scans fail if they touch the keys from `first` to `last`."""
+
+    def __init__(self, first: bytes, last: bytes) -> None:
+        self.first, self.last, self.probes = first, last, 0
+
+    def scan_readable(self, family, start, end, limit):
+        self.probes += 1
+        return [], StorageDamaged("bad") if start <= self.last and self.first < end else None
+
+
+@pytest.mark.parametrize("prefix", [b"", b"\x00", b"\xff" * 3, b"a long collection name" * 20])
+@pytest.mark.parametrize("ending", [b"k", b"k\x00", b"k\xff\xff", b"z" * 300])
+def test_the_bounds_of_a_gap_are_found_exactly(prefix: bytes, ending: bytes) -> None:
+    first, last = prefix + b"k", prefix + ending
+    store = OneGap(first, last)
+    assert end_of_gap(store, Family.RECORDS, first, b"\xff" * 8 + b"\x00") == last + b"\x00"
+    assert first_unreadable(OneGap(last, last), Family.RECORDS, b"") == last
+    assert store.probes <= 20 * len(last) + 20
+
+
+@pytest.mark.parametrize("choose", [min, max])
+def test_a_table_that_no_error_names_is_found_and_costs_only_its_own_keys(tmp_path, choose):
+    pairs = fill(store := tmp_path / "store", 500)
+    with opened(store) as engine:
+        put(engine, later := record(9_000))
+    table = choose(sorted(store.glob("*.sst"))[:-1], key=lambda file: file.stat().st_size)
+    content = table.read_bytes()
+    at = content.index(b"mparator")  # The names of the table's properties are no longer sorted.
+    table.write_bytes(content[:at] + b"a" + content[at + 1 :])
+    assert rebuild(store, "properties unsorted", tuning=TUNING).tables == [table.name]
+    found, spans = held(store), lost(store)
+    assert found.pop(later[0]) == later[1]
+    assert all(found.get(key) == data or is_in(spans, key) for key, data in pairs.items())
 
 
 # --- random damage --------------------------------------------------------------------------------
@@ -384,21 +423,22 @@ def check(copy: Path, pairs: dict[bytes, bytes], what: str) -> bool:
     opened_folder = DataDirectory.open(copy, cluster_id="c", node_id="n1")
     with closing(opened_folder) as folder:
         store, keys = folder.store_path, list(pairs)
-        wrong = folder.check_seal()
+        wrong = folder.changed_files()
         try:
             engine = open_engine(store)
         except StorageDamaged as exc:
             rebuild(store, str(exc), tuning=TUNING)
             engine = open_engine(store)
         found = engine.multi_get(Family.RECORDS, keys)
-        is_doubted = bool(wrong or engine.damage)
+        is_doubted = bool(wrong or has_loss(engine.damage))
         if any(isinstance(one, ReadFailure) for one in found):
             engine.close(clean=False)
             rebuild(store, "unreadable", tuning=TUNING)
             engine = open_engine(store)
-            found, is_doubted = engine.multi_get(Family.RECORDS, keys), bool(engine.damage)
+            found = engine.multi_get(Family.RECORDS, keys)
         engine.close(clean=False)
+    spans = lost(store)
     for key, one in zip(keys, found, strict=True):
         assert one in (None, pairs[key]), what
-        assert one is not None or is_doubted, f"{what}: an absence that nobody doubts"
-    return is_doubted
+        assert one or is_doubted or is_in(spans, key), f"{what}: an absence that nobody doubts"
+    return is_doubted or bool(spans)

@@ -12,14 +12,20 @@ from pathlib import Path
 import pytest
 
 from kvnode.core.base.batch import Family, WriteBatch
-from kvnode.storage.wal_format import BLOCK_BYTES, HEADER_BYTES
-from tests.support.stores import copy_live, newest, opened, run_child, set_byte
+from kvnode.storage.wal_format import (
+    BLOCK_BYTES,
+    HEADER_BYTES,
+    LogContents,
+    encode_records,
+    read_records,
+)
+from tests.support.stores import copy_live, copy_of_live_log, newest, opened, run_child
 
 pytestmark = pytest.mark.slow
 
 _CHILDREN = "tests.unit.storage.children"
-_USED_AGAIN = 5
-"""The type of a whole record in a recycled log. It differs from kvnode's by one bit."""
+_USED_AGAIN = 7
+"""A fragment type of recycled logs. It differs by two bits, so it cannot be corrected."""
 
 
 @pytest.fixture
@@ -50,7 +56,7 @@ def test_opening_terminates_and_reports_any_invalid_header(store: Path, pattern:
     """
     file = newest(store, pattern)
     types = [(at + 2, _USED_AGAIN) for at in headers(file)]
-    lengths = [(at + 1, high) for at in headers(file) for high in (0xFF, 0x10)]
+    lengths = [(at + 1, high) for at in headers(file) for high in (0xFF, 0x30)]
     assert len(types) >= 3
     child = run_child(f"{_CHILDREN}:open_spoilt", file, json.dumps(types + lengths))
     reported = json.loads(child.stdout)
@@ -58,13 +64,39 @@ def test_opening_terminates_and_reports_any_invalid_header(store: Path, pattern:
     assert all(file.name in each for each in reported), reported
 
 
-@pytest.mark.parametrize(
-    ("pattern", "kept"), [("*.log", "1 entries kept"), ("MANIFEST-*", "nothing in it")]
-)
-def test_rebuild_keeps_the_writes_before_an_invalid_fragment_type(
-    store: Path, pattern: str, kept: str
-) -> None:
-    file = newest(store, pattern)
-    _, second, *_ = headers(file)
-    set_byte(file, second + 2, _USED_AGAIN)
-    assert kept in json.loads(run_child(f"{_CHILDREN}:rebuild_store", store).stdout)
+def test_records_are_written_exactly_as_rocksdb_writes_them(path: Path) -> None:
+    log = copy_of_live_log(path, writes=40, value=b"v" * 10_901)
+    contents = read_records(log)
+    assert (len(contents.records), contents.is_whole) == (40, True)
+    assert encode_records(contents.records) == log.read_bytes()
+
+
+def test_every_single_flipped_bit_is_corrected(tmp_path: Path) -> None:
+    records, file = [b"first", b"second one", b"last"], tmp_path / "log"
+    content = encode_records(records)
+    for place in range(8 * len(content)):
+        changed = int.from_bytes(content) ^ 1 << place
+        file.write_bytes(changed.to_bytes(len(content)))
+        assert read_records(file) == LogContents(records, corrected=1), place
+
+
+@pytest.mark.parametrize("fill", [b"\x00", b"\xa5"])
+@pytest.mark.parametrize("start", [0, 4_096, 28_672, 32_768])
+def test_a_destroyed_page_costs_at_most_the_rest_of_its_block(tmp_path, fill, start) -> None:
+    records, file = [b"%01000d" % number for number in range(100)], tmp_path / "log"
+    content = encode_records(records)
+    file.write_bytes(content[:start] + fill * 4_096 + content[start + 4_096 :])
+    contents = read_records(file)
+    assert not contents.is_whole
+    assert {*records[66:], *records[: start // 1_007 - 1 if start else 0]} <= {*contents.records}
+    assert {*contents.records} <= {*records}
+
+
+def test_a_torn_or_preallocated_end_is_no_damage(tmp_path: Path) -> None:
+    records, file = [b"first", bytes(range(256)) * 200], tmp_path / "log"
+    content = encode_records(records)
+    for cut in (14, 100, BLOCK_BYTES, BLOCK_BYTES + 3, len(content) - 1):
+        file.write_bytes(content[:cut])
+        assert read_records(file) == LogContents(records[:1]), cut
+    file.write_bytes(content + bytes(2 * BLOCK_BYTES))
+    assert read_records(file) == LogContents(records)

@@ -3,12 +3,17 @@
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable
-from typing import Any
+from collections.abc import AsyncIterator
+from typing import Any, overload
 
 from kvclient._api.containers.async_base import AsyncContainer
 from kvclient._api.containers.protocols import MISSING, AsyncMappingAccess
+from kvclient._base.sources import AsyncSource, async_collected
+from kvclient._base.ttl import TTL
+from kvclient._calls.commands import nothing, only_reply
+from kvclient._calls.field_increments import FieldIncrement
 from kvclient._calls.members import (
+    D,
     K,
     Pairs,
     V,
@@ -19,6 +24,7 @@ from kvclient._calls.members import (
     writes_of,
 )
 from kvclient._calls.validation import Key
+from kvproto.policy.counter_writers import TOTAL_MAX
 
 
 class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
@@ -28,12 +34,26 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
     no particular order. Every call raises `WrongType` if the key has another type.
     """
 
-    async def get(self, field: Key, default: Any = None, *, timeout: float | None = None) -> Any:
+    @overload  # type: ignore[override,unused-ignore]
+    async def get(
+        self, field: Key, *, r: int | None = None, timeout: float | None = None
+    ) -> V | None: ...
+
+    @overload
+    async def get(
+        self, field: Key, default: D, *, r: int | None = None, timeout: float | None = None
+    ) -> V | D: ...
+
+    async def get(
+        self, field: Key, default: Any = None, *, r: int | None = None, timeout: float | None = None
+    ) -> Any:
         """Read a field.
 
         Args:
             field: The field.
             default: The result if the field is absent.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -42,16 +62,18 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
         Raises:
             KVError: The read failed.
         """
-        stored = await self._run("HGET", name_bytes(field), timeout=timeout)
+        stored = await self._read("HGET", name_bytes(field), r=r, timeout=timeout)
         return default if stored is None else self._codec.value(self._key, stored)
 
     async def get_many(
-        self, fields: Iterable[Key], *, timeout: float | None = None
+        self, fields: AsyncSource[Key], *, r: int | None = None, timeout: float | None = None
     ) -> list[V | None]:
         """Read several fields.
 
         Args:
             fields: Any number of fields.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for each group, including retries.
 
         Returns:
@@ -61,43 +83,62 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
             KVError: The read failed.
         """
         found: list[bytes | None] = []
-        for group in groups_of(fields, lambda field: (name_bytes(field),)):
-            found += await self._run("HMGET", *group, timeout=timeout)
+        for group in groups_of(await async_collected(fields), lambda field: (name_bytes(field),)):
+            found += await self._read("HMGET", *group, r=r, timeout=timeout)
         return [None if each is None else self._codec.value(self._key, each) for each in found]
 
-    async def put(self, field: Key, value: V, *, timeout: float | None = None) -> None:
+    async def put(
+        self, field: Key, value: V, *, ttl: TTL = None, timeout: float | None = None
+    ) -> None:
         """Write a field.
 
         Args:
             field: The field.
             value: Its new value.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        await self._run("HSET", *self._encoded((field, value)), timeout=timeout)
+        await self._write(
+            "HSET", *self._encoded((field, value)), convert=nothing, ttl=ttl, timeout=timeout
+        )
 
-    async def update(self, items: Pairs[V], *, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
-        """Write any number of fields, in groups. This is not atomic.
+    async def update(  # type: ignore[override,unused-ignore]
+        self,
+        items: Pairs[V] | AsyncSource[tuple[Key, V]] | None = None,
+        *,
+        ttl: TTL = None,
+        timeout: float | None = None,
+        **named: V,
+    ) -> None:
+        """Write any number of fields. An iterator or over 10,000 fields are written in groups.
 
         Args:
             items: A mapping, or pairs of field and value.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for each group, including retries.
+            **named: Further fields. Pass those named `items`, `ttl` or `timeout` in `items`.
 
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        await self._run_groups("HSET", writes_of(pairs_of(items), self._encoded), timeout)
+        given = items.items() if isinstance(items, AsyncMappingAccess) else items
+        pairs = pairs_of(await async_collected(given), named, ttl=ttl, timeout=timeout)
+        await self._write_groups("HSET", writes_of(pairs, self._encoded), nothing, ttl, timeout)
 
-    async def setdefault(self, field: Key, default: V, *, timeout: float | None = None) -> V:  # type: ignore[override,unused-ignore]
+    async def setdefault(
+        self, field: Key, default: V, *, ttl: TTL = None, timeout: float | None = None
+    ) -> V:  # type: ignore[override,unused-ignore]
         """Write a field unless it exists. This needs a majority of the key's replicas.
 
         Args:
             field: The field.
             default: The value to write.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -108,12 +149,16 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
             KVError: Any other failure. Nothing was written.
         """
         name, value = self._encoded((field, default))
-        is_new, stored = await self._run_all(
-            ("HSETNX", name, value), ("HGET", name), timeout=timeout
-        )
-        return default if is_new or stored is None else self._codec.value(self._key, stored)
 
-    async def incr(self, field: Key, by: float = 1, *, timeout: float | None = None) -> Any:
+        def result(is_new: int, stored: bytes | None) -> V:
+            return default if is_new or stored is None else self._codec.value(self._key, stored)
+
+        commands = ("HSETNX", name, value), ("HGET", name)
+        return await self._write_and_read(*commands, result, ttl=ttl, timeout=timeout)
+
+    async def incr(
+        self, field: Key, by: float = 1, *, ttl: TTL = None, timeout: float | None = None
+    ) -> Any:
         """Add to the number in a field. An absent field counts as 0.
 
         Increments by an int add up even across a network partition. An increment by a float needs
@@ -122,35 +167,49 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
         Args:
             field: The field.
             by: The amount, which may be negative.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
             The new number, of the same type as `by`.
 
         Raises:
-            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            Uncertain: The call may have been applied. `resolve` completes it, and counts it once.
             KVError: Any other failure. Nothing was changed.
         """
-        name = "HINCRBY" if isinstance(by, int) else "HINCRBYFLOAT"
-        total = await self._run(name, name_bytes(field), number_bytes("by", by), timeout=timeout)
-        return total if isinstance(by, int) else float(total)
+        words = name_bytes(field), number_bytes("by", by)
+        if not isinstance(by, int):
+            return await self._write(
+                "HINCRBYFLOAT", *words, convert=float, ttl=ttl, timeout=timeout
+            )
+        pipeline = self._pipeline(("HINCRBY", *words), ttl=ttl)
+        if abs(by) <= TOTAL_MAX:
+            pipeline = FieldIncrement(pipeline.request)
+        return await self._complete(pipeline, only_reply, timeout)
 
-    async def discard(self, *fields: Key, timeout: float | None = None) -> int:
+    async def discard(self, *fields: Key, ttl: TTL = None, timeout: float | None = None) -> int:
         """Remove fields, whether or not they exist.
 
         Args:
             *fields: The fields.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for each group, including retries.
 
         Returns:
-            How many of them a read found just before the last attempt.
+            How many of them existed.
 
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
         groups = writes_of(fields, lambda field: (name_bytes(field),))
-        return sum(await self._run_groups("HDEL", groups, timeout))
+        return await self._write_groups("HDEL", groups, int, ttl, timeout)
+
+    @overload  # type: ignore[override,unused-ignore]
+    async def pop(self, field: Key, *, timeout: float | None = None) -> V: ...
+
+    @overload
+    async def pop(self, field: Key, default: D, *, timeout: float | None = None) -> V | D: ...
 
     async def pop(self, field: Key, default: Any = MISSING, *, timeout: float | None = None) -> Any:
         """Remove a field and return its value. Only one of concurrent callers gets it.
@@ -168,20 +227,27 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        # The first read raises if the value cannot be decoded, and the field then stays.
-        if await self.get(field, MISSING, timeout=timeout) is not MISSING:
-            stored = await self._pop_member("HGET", "HDEL", name_bytes(field), timeout)
-            if stored is not None:
-                return self._codec.value(self._key, stored)
-        if default is MISSING:
-            raise KeyError(field)
-        return default
 
-    async def contains(self, field: Key, *, timeout: float | None = None) -> bool:
+        def result(stored: bytes | None) -> Any:
+            if stored is None and default is MISSING:
+                raise KeyError(field)
+            return default if stored is None else self._codec.value(self._key, stored)
+
+        stored = await self._read("HGET", name := name_bytes(field), timeout=timeout)
+        value = result(stored)  # This raises if the value cannot be decoded, and the field stays.
+        if stored is None:
+            return value
+        return await self._pop_member(("HGET", "HDEL"), name, result, timeout, stored)
+
+    async def contains(
+        self, field: Key, *, r: int | None = None, timeout: float | None = None
+    ) -> bool:
         """Check whether a field exists.
 
         Args:
             field: The field.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -190,12 +256,14 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
         Raises:
             KVError: The read failed.
         """
-        return bool(await self._run("HEXISTS", name_bytes(field), timeout=timeout))
+        return bool(await self._read("HEXISTS", name_bytes(field), r=r, timeout=timeout))
 
-    async def length(self, *, timeout: float | None = None) -> int:
+    async def length(self, *, r: int | None = None, timeout: float | None = None) -> int:
         """Count the fields. A large key is slow only at first.
 
         Args:
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -204,20 +272,20 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
         Raises:
             KVError: The read failed.
         """
-        return int(await self._run("HLEN", timeout=timeout))
+        return int(await self._read("HLEN", r=r, timeout=timeout))
 
-    async def _items(self, timeout: float | None) -> AsyncIterator[tuple[K, V]]:
-        async for page in self._scan("HSCAN", timeout):
+    async def _items(self, r: int | None) -> AsyncIterator[tuple[K, V]]:
+        async for page in self._scan("HSCAN", r, None):
             for field, value in zip(page[::2], page[1::2], strict=True):
                 yield self._codec.name(field), self._codec.value(self._key, value)
 
-    async def _names(self, timeout: float | None) -> AsyncIterator[K]:
-        async for page in self._scan("HSCAN", timeout):
+    async def _names(self, r: int | None) -> AsyncIterator[K]:
+        async for page in self._scan("HSCAN", r, None):
             for field in page[::2]:
                 yield self._codec.name(field)
 
-    async def _remove(self, name: Key) -> bool:
-        return bool(await self._run("HDEL", name_bytes(name), timeout=None, exact=True))
+    async def _remove(self, name: Key) -> None:
+        await self._remove_existing("HDEL", name)
 
     def _encoded(self, item: tuple[Key, V]) -> tuple[bytes, bytes]:
         field, value = item

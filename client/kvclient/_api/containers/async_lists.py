@@ -3,14 +3,16 @@
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from functools import partial
 from typing import Any, Literal, TypeAlias
 
 from kvclient._api.containers.async_base import AsyncContainer
 from kvclient._api.containers.protocols import AsyncSequenceAccess
+from kvclient._base.sources import AsyncSource, async_collected
+from kvclient._base.ttl import TTL
 from kvclient._calls import validation
-from kvclient._calls.commands import Argument
+from kvclient._calls.commands import Argument, nothing
 from kvclient._calls.members import (
     PAGE_MEMBERS,
     V,
@@ -33,57 +35,69 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
     the key's replicas. Every call raises `WrongType` if the key has another type.
     """
 
-    async def append(self, item: V, *, timeout: float | None = None) -> None:
+    async def append(self, item: V, *, ttl: TTL = None, timeout: float | None = None) -> None:
         """Add an item at the right end.
 
         Args:
             item: The item.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        await self._run("RPUSH", *self._encoded(item), timeout=timeout)
+        await self._write("RPUSH", *self._encoded(item), convert=nothing, ttl=ttl, timeout=timeout)
 
-    async def appendleft(self, item: V, *, timeout: float | None = None) -> None:
+    async def appendleft(self, item: V, *, ttl: TTL = None, timeout: float | None = None) -> None:
         """Add an item at the left end.
 
         Args:
             item: The item.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        await self._run("LPUSH", *self._encoded(item), timeout=timeout)
+        await self._write("LPUSH", *self._encoded(item), convert=nothing, ttl=ttl, timeout=timeout)
 
-    async def extend(self, items: Iterable[V], *, timeout: float | None = None) -> None:
+    async def extend(
+        self, items: AsyncSource[V], *, ttl: TTL = None, timeout: float | None = None
+    ) -> None:
         """Add any number of items at the right end, in groups. This is not atomic.
 
         Args:
             items: The items.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for each group, including retries.
 
         Raises:
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        await self._run_groups("RPUSH", writes_of(items, self._encoded), timeout)
+        await self._write_groups(
+            "RPUSH", writes_of(await async_collected(items), self._encoded), nothing, ttl, timeout
+        )
 
-    async def extendleft(self, items: Iterable[V], *, timeout: float | None = None) -> None:
+    async def extendleft(
+        self, items: AsyncSource[V], *, ttl: TTL = None, timeout: float | None = None
+    ) -> None:
         """Add any number of items at the left end, one after the other, which reverses them.
 
         Args:
             items: The items.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for each group, including retries.
 
         Raises:
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        await self._run_groups("LPUSH", writes_of(items, self._encoded), timeout)
+        await self._write_groups(
+            "LPUSH", writes_of(await async_collected(items), self._encoded), nothing, ttl, timeout
+        )
 
     async def pop(self, *, wait: float = 0, timeout: float | None = None) -> V:
         """Remove the item at the right end. No other caller gets it.
@@ -98,7 +112,8 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         Raises:
             IndexError: The list is empty.
             DecodeError: The item is not in the view's format. It is in the error's `value`.
-            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            Uncertain: An item may have been taken. `resolve` returns it, and otherwise the
+                cluster's `pop_in_doubt` applies to it.
             KVError: Any other failure. Nothing was changed.
         """
         return await self._take("RPOP", wait=wait, timeout=timeout)
@@ -116,7 +131,8 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         Raises:
             IndexError: The list is empty.
             DecodeError: The item is not in the view's format. It is in the error's `value`.
-            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            Uncertain: An item may have been taken. `resolve` returns it, and otherwise the
+                cluster's `pop_in_doubt` applies to it.
             KVError: Any other failure. Nothing was changed.
         """
         return await self._take("LPOP", wait=wait, timeout=timeout)
@@ -154,11 +170,13 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         arguments = validation.key_bytes(destination), take, put
         return await self._take("LMOVE", *arguments, wait=wait, timeout=timeout)
 
-    async def get(self, index: int, *, timeout: float | None = None) -> V:
+    async def get(self, index: int, *, r: int | None = None, timeout: float | None = None) -> V:
         """Read one item. The middle of a long list is slow only at first.
 
         Args:
             index: The position. A negative one counts from the right end.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -168,7 +186,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
             IndexError: The list has no such position.
             KVError: The read failed.
         """
-        if (stored := await self._run("LINDEX", index_of(index), timeout=timeout)) is None:
+        if (stored := await self._read("LINDEX", index_of(index), r=r, timeout=timeout)) is None:
             raise IndexError("list index out of range")
         return self._codec.value(self._key, stored)
 
@@ -186,20 +204,29 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
             KVError: Any other failure. Nothing was changed.
         """
         try:
-            await self._run("LSET", index_of(index), *self._encoded(item), timeout=timeout)
+            await self._write(
+                "LSET", index_of(index), *self._encoded(item), convert=nothing, timeout=timeout
+            )
         except InvalidRequest as error:
             if error.reason is not Reason.NO_SUCH_INDEX:
                 raise
             raise IndexError("list assignment index out of range") from None
 
     async def range(
-        self, start: int | None = None, stop: int | None = None, *, timeout: float | None = None
+        self,
+        start: int | None = None,
+        stop: int | None = None,
+        *,
+        r: int | None = None,
+        timeout: float | None = None,
     ) -> list[V]:
         """Read up to 100,000 items by position. To read more, iterate over the list.
 
         Args:
             start: The first position, as in a slice.
             stop: The position after the last, as in a slice.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -208,7 +235,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         Raises:
             KVError: The read failed.
         """
-        found = await self._run("LRANGE", *inclusive(start, stop), timeout=timeout)
+        found = await self._read("LRANGE", *inclusive(start, stop), r=r, timeout=timeout)
         return [self._codec.value(self._key, each) for each in found]
 
     async def trim(
@@ -225,7 +252,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        await self._run("LTRIM", *inclusive(start, stop), timeout=timeout)
+        await self._write("LTRIM", *inclusive(start, stop), convert=nothing, timeout=timeout)
 
     async def remove(self, item: V, *, timeout: float | None = None) -> None:
         """Remove the first occurrence of an item.
@@ -240,20 +267,32 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
             KVError: Any other failure. Nothing was changed.
         """
         encoded = self._codec.values.encode(item)
-        if await self._run("LREM", 1, encoded, timeout=timeout):
+        if await self._write("LREM", 1, encoded, convert=int, timeout=timeout):
             return
         if self._has_other_encodings:
-            async for stored in self._stored_items(reverse=False, timeout=timeout):
+            async for stored in self._stored_items(reverse=False, r=None, timeout=timeout):
                 is_equal = self._codec.values.holds(stored, encoded)
-                if is_equal and await self._run("LREM", 1, stored, timeout=timeout):
+                if is_equal and await self._write("LREM", 1, stored, convert=bool, timeout=timeout):
                     return
         raise ValueError("the item is not in the list")
 
-    async def index(self, item: V, *, timeout: float | None = None) -> int:  # type: ignore[override,unused-ignore]
+    async def index(  # type: ignore[override,unused-ignore]
+        self,
+        item: V,
+        start: int = 0,
+        stop: int | None = None,
+        *,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> int:
         """Find the first occurrence of an item.
 
         Args:
             item: The item, which is compared as for `remove`.
+            start: The first position to search.
+            stop: The position after the last one to search. Both may be negative, as in a slice.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -263,15 +302,22 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
             ValueError: The list does not have the item.
             KVError: The read failed.
         """
-        if not (positions := await self._positions(item, timeout, most=1)):
+        is_whole = (start, stop) == (0, None)
+        positions = await self._positions(item, r, timeout, most=int(is_whole))
+        if not is_whole:
+            allowed = range(await self.length(r=r, timeout=timeout))[start:stop]
+            positions = [each for each in positions if each in allowed]
+        if not positions:
             raise ValueError("the item is not in the list")
         return positions[0]
 
-    async def count(self, item: V, *, timeout: float | None = None) -> int:
+    async def count(self, item: V, *, r: int | None = None, timeout: float | None = None) -> int:
         """Count the occurrences of an item.
 
         Args:
             item: The item, which is compared as for `remove`.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -280,13 +326,17 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         Raises:
             KVError: The read failed.
         """
-        return len(await self._positions(item, timeout))
+        return len(await self._positions(item, r, timeout))
 
-    async def contains(self, item: V, *, timeout: float | None = None) -> bool:
+    async def contains(
+        self, item: V, *, r: int | None = None, timeout: float | None = None
+    ) -> bool:
         """Check whether the list has an item.
 
         Args:
             item: The item, which is compared as for `remove`.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -295,12 +345,14 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         Raises:
             KVError: The read failed.
         """
-        return bool(await self._positions(item, timeout, most=1))
+        return bool(await self._positions(item, r, timeout, most=1))
 
-    async def length(self, *, timeout: float | None = None) -> int:
+    async def length(self, *, r: int | None = None, timeout: float | None = None) -> int:
         """Count the items.
 
         Args:
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -309,7 +361,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         Raises:
             KVError: The read failed.
         """
-        return int(await self._run("LLEN", timeout=timeout))
+        return int(await self._read("LLEN", r=r, timeout=timeout))
 
     def __aiter__(self) -> AsyncIterator[V]:
         return self._items(reverse=False)
@@ -318,13 +370,15 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
     def _has_other_encodings(self) -> bool:
         return self._codec.values.is_equal is not None
 
-    async def _positions(self, item: V, timeout: float | None, most: int = 0) -> list[int]:
+    async def _positions(
+        self, item: V, r: int | None, timeout: float | None, most: int = 0
+    ) -> list[int]:
         """Return the first `most` positions of an item, or all of them for 0."""
         encoded = self._codec.values.encode(item)
         if not self._has_other_encodings:
-            return [*await self._run("LPOS", encoded, "COUNT", most, timeout=timeout)]
+            return [*await self._read("LPOS", encoded, "COUNT", most, r=r, timeout=timeout)]
         positions, position = [], -1
-        async for stored in self._stored_items(reverse=False, timeout=timeout):
+        async for stored in self._stored_items(reverse=False, r=r, timeout=timeout):
             position += 1
             if self._codec.values.holds(stored, encoded):
                 positions.append(position)
@@ -333,17 +387,19 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         return positions
 
     async def _items(self, *, reverse: bool) -> AsyncIterator[V]:
-        async for stored in self._stored_items(reverse=reverse, timeout=None):
+        async for stored in self._stored_items(reverse=reverse, r=None, timeout=None):
             yield self._codec.value(self._key, stored)
 
-    async def _stored_items(self, *, reverse: bool, timeout: float | None) -> AsyncIterator[bytes]:
+    async def _stored_items(
+        self, *, reverse: bool, r: int | None, timeout: float | None
+    ) -> AsyncIterator[bytes]:
         def command(start: int, count: int) -> tuple[Argument, ...]:
             last = start + count - 1
             return ("LRANGE", ~last, ~start) if reverse else ("LRANGE", start, last)
 
         start, count = 0, PAGE_MEMBERS
         while True:
-            page, count = await self._page(partial(command, start), count, timeout)
+            page, count = await self._page(partial(command, start), count, r, timeout)
             for stored in reversed(page) if reverse else page:  # noqa: UP028, RUF100
                 yield stored
             if len(page) < count:
@@ -352,7 +408,12 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
 
     async def _take(self, name: str, *arguments: Argument, wait: float, timeout: float | None) -> V:
         """Run a command that removes an item, or its blocking form, and return the item."""
-        if (reply := await self._run_waiting(name, *arguments, wait=wait, timeout=timeout)) is None:
+        return await self._pop_waiting(
+            name, *arguments, convert=self._item, wait=wait, timeout=timeout
+        )
+
+    def _item(self, reply: Any) -> V:
+        if reply is None:
             raise IndexError("pop from an empty list")
         return self._codec.value(self._key, reply[1] if isinstance(reply, list) else reply)
 

@@ -3,12 +3,15 @@
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 from kvclient._api.containers.async_base import AsyncContainer
 from kvclient._api.containers.protocols import AsyncEstimateAccess, AsyncSetAccess
-from kvclient._calls.members import K, index_of, name_bytes, writes_of
+from kvclient._base.sources import AsyncSource, async_collected
+from kvclient._base.ttl import TTL
+from kvclient._calls.commands import nothing
+from kvclient._calls.members import K, index_of, joined, name_bytes, writes_of
 from kvclient._calls.validation import Key, key_bytes
 from kvclient.errors import InvalidRequest
 
@@ -20,50 +23,61 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
     particular order. Every call raises `WrongType` if the key has another type.
     """
 
-    async def add(self, member: Key, *, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
+    async def add(self, member: Key, *, ttl: TTL = None, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
         """Add a member.
 
         Args:
             member: The member.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        await self._run("SADD", name_bytes(member), timeout=timeout)
+        await self._write("SADD", name_bytes(member), convert=nothing, ttl=ttl, timeout=timeout)
 
-    async def update(self, members: Iterable[Key], *, timeout: float | None = None) -> None:
+    async def update(
+        self,
+        members: AsyncSource[Key] = (),
+        *more: AsyncSource[Key],
+        ttl: TTL = None,
+        timeout: float | None = None,
+    ) -> None:
         """Add any number of members, in groups. This is not atomic.
 
         Args:
             members: The members.
+            *more: Further iterables of members.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for each group, including retries.
 
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        await self._run_groups("SADD", writes_of(members, _encoded), timeout)
+        await self._write_groups("SADD", await _groups(members, *more), nothing, ttl, timeout)
 
-    async def discard(self, member: Key, *, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
+    async def discard(self, member: Key, *, ttl: TTL = None, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
         """Remove a member, whether or not the set has it.
 
         Args:
             member: The member.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        await self._run("SREM", name_bytes(member), timeout=timeout)
+        await self._write("SREM", name_bytes(member), convert=nothing, ttl=ttl, timeout=timeout)
 
-    async def remove(self, member: Key, *, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
+    async def remove(self, member: Key, *, ttl: TTL = None, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
         """Remove a member that the set has.
 
         Args:
             member: The member.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
@@ -71,23 +85,28 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        if not await self._run("SREM", name_bytes(member), timeout=timeout, exact=True):
-            raise KeyError(member)
+        await self._remove_existing("SREM", member, ttl, timeout)
 
     async def difference_update(
-        self, members: Iterable[Key], *, timeout: float | None = None
+        self,
+        members: AsyncSource[Key] = (),
+        *more: AsyncSource[Key],
+        ttl: TTL = None,
+        timeout: float | None = None,
     ) -> None:
         """Remove any number of members, in groups. This is not atomic.
 
         Args:
             members: The members.
+            *more: Further iterables of members.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for each group, including retries.
 
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        await self._run_groups("SREM", writes_of(members, _encoded), timeout)
+        await self._write_groups("SREM", await _groups(members, *more), nothing, ttl, timeout)
 
     async def pop(self, *, timeout: float | None = None) -> K:
         """Remove a random member, which no other caller gets. This needs a majority of replicas.
@@ -103,15 +122,21 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        if (member := await self._run("SPOP", timeout=timeout)) is None:
+        if (
+            member := await self._write("SPOP", convert=lambda each: each, timeout=timeout)
+        ) is None:
             raise KeyError("pop from an empty set")
         return self._codec.name(member)
 
-    async def sample(self, count: int, *, timeout: float | None = None) -> list[K]:
+    async def sample(
+        self, count: int, *, r: int | None = None, timeout: float | None = None
+    ) -> list[K]:
         """Read random members.
 
         Args:
             count: How many members to read.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -122,13 +147,19 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
         """
         if (count := index_of(count)) < 0:
             raise InvalidRequest(f"count must be at least 0, got {count}")
-        return list(map(self._codec.name, await self._run("SRANDMEMBER", count, timeout=timeout)))
+        return list(
+            map(self._codec.name, await self._read("SRANDMEMBER", count, r=r, timeout=timeout))
+        )
 
-    async def contains(self, member: Key, *, timeout: float | None = None) -> bool:
+    async def contains(
+        self, member: Key, *, r: int | None = None, timeout: float | None = None
+    ) -> bool:
         """Check whether the set has a member.
 
         Args:
             member: The member.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -137,12 +168,14 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
         Raises:
             KVError: The read failed.
         """
-        return bool(await self._run("SISMEMBER", name_bytes(member), timeout=timeout))
+        return bool(await self._read("SISMEMBER", name_bytes(member), r=r, timeout=timeout))
 
-    async def length(self, *, timeout: float | None = None) -> int:
+    async def length(self, *, r: int | None = None, timeout: float | None = None) -> int:
         """Count the members. A large key is slow only at first.
 
         Args:
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -151,12 +184,30 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
         Raises:
             KVError: The read failed.
         """
-        return int(await self._run("SCARD", timeout=timeout))
+        return int(await self._read("SCARD", r=r, timeout=timeout))
 
-    async def __aiter__(self) -> AsyncIterator[K]:
-        async for page in self._scan("SSCAN", None):
+    async def members(
+        self, *, r: int | None = None, timeout: float | None = None
+    ) -> AsyncIterator[K]:
+        """Iterate over the members, one page at a time, as iterating over the set does.
+
+        Args:
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
+            timeout: Seconds for each page.
+
+        Returns:
+            A one-pass iterator.
+
+        Raises:
+            KVError: During iteration, if a page could not be read.
+        """
+        async for page in self._scan("SSCAN", r, timeout):
             for member in page:
                 yield self._codec.name(member)
+
+    def __aiter__(self) -> AsyncIterator[K]:
+        return self.members()
 
 
 class AsyncRemoteHyperLogLog(AsyncContainer[Any, Any], AsyncEstimateAccess):
@@ -177,9 +228,9 @@ class AsyncRemoteHyperLogLog(AsyncContainer[Any, Any], AsyncEstimateAccess):
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        await self._run("PFADD", name_bytes(element), timeout=timeout)
+        await self._write("PFADD", name_bytes(element), convert=nothing, timeout=timeout)
 
-    async def update(self, elements: Iterable[Key], *, timeout: float | None = None) -> None:
+    async def update(self, elements: AsyncSource[Key], *, timeout: float | None = None) -> None:
         """Add any number of elements, in groups. This is not atomic.
 
         Args:
@@ -190,13 +241,15 @@ class AsyncRemoteHyperLogLog(AsyncContainer[Any, Any], AsyncEstimateAccess):
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        await self._run_groups("PFADD", writes_of(elements, _encoded), timeout)
+        await self._write_groups("PFADD", await _groups(elements), nothing, None, timeout)
 
-    async def count(self, *others: Key, timeout: float | None = None) -> int:
+    async def count(self, *others: Key, r: int | None = None, timeout: float | None = None) -> int:
         """Estimate the number of distinct elements.
 
         Args:
             *others: The keys of further HyperLogLogs in this keyspace, whose elements count too.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -205,7 +258,7 @@ class AsyncRemoteHyperLogLog(AsyncContainer[Any, Any], AsyncEstimateAccess):
         Raises:
             KVError: The read failed.
         """
-        return int(await self._run("PFCOUNT", *map(key_bytes, others), timeout=timeout))
+        return int(await self._read("PFCOUNT", *map(key_bytes, others), r=r, timeout=timeout))
 
     async def merge(self, *others: Key, timeout: float | None = None) -> None:
         """Add the elements of other HyperLogLogs.
@@ -218,8 +271,12 @@ class AsyncRemoteHyperLogLog(AsyncContainer[Any, Any], AsyncEstimateAccess):
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        await self._run("PFMERGE", *map(key_bytes, others), timeout=timeout)
+        await self._write("PFMERGE", *map(key_bytes, others), convert=nothing, timeout=timeout)
 
 
 def _encoded(member: Key) -> tuple[bytes]:
     return (name_bytes(member),)
+
+
+async def _groups(*sources: AsyncSource[Key]) -> Iterator[list[bytes]]:
+    return writes_of(joined([await async_collected(each) for each in sources]), _encoded)

@@ -5,11 +5,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncIterator
-from typing import Any
+from typing import Any, overload
 
 from kvclient._api.containers.async_base import AsyncContainer
 from kvclient._api.containers.protocols import MISSING, AsyncMappingAccess
+from kvclient._base.sources import AsyncSource, async_collected
+from kvclient._base.ttl import TTL
+from kvclient._calls.commands import nothing
 from kvclient._calls.members import (
+    D,
     K,
     Pairs,
     inclusive,
@@ -30,12 +34,31 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
     key has another type.
     """
 
-    async def get(self, member: Key, default: Any = None, *, timeout: float | None = None) -> Any:
+    @overload  # type: ignore[override,unused-ignore]
+    async def get(
+        self, member: Key, *, r: int | None = None, timeout: float | None = None
+    ) -> float | None: ...
+
+    @overload
+    async def get(
+        self, member: Key, default: D, *, r: int | None = None, timeout: float | None = None
+    ) -> float | D: ...
+
+    async def get(
+        self,
+        member: Key,
+        default: Any = None,
+        *,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> Any:
         """Read a member's score.
 
         Args:
             member: The member.
             default: The result if the member is absent.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -44,44 +67,61 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
         Raises:
             KVError: The read failed.
         """
-        score = await self._run("ZSCORE", name_bytes(member), timeout=timeout)
+        score = await self._read("ZSCORE", name_bytes(member), r=r, timeout=timeout)
         return default if score is None else float(score)
 
-    async def put(self, member: Key, score: float, *, timeout: float | None = None) -> None:
+    async def put(
+        self, member: Key, score: float, *, ttl: TTL = None, timeout: float | None = None
+    ) -> None:
         """Add a member, or change its score.
 
         Args:
             member: The member.
             score: Its new score.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        await self._run("ZADD", *_encoded((member, score)), timeout=timeout)
+        await self._write(
+            "ZADD", *_encoded((member, score)), convert=nothing, ttl=ttl, timeout=timeout
+        )
 
-    async def update(self, scores: Pairs[float], *, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
+    async def update(  # type: ignore[override,unused-ignore]
+        self,
+        scores: Pairs[float] | AsyncSource[tuple[Key, float]] | None = None,
+        *,
+        ttl: TTL = None,
+        timeout: float | None = None,
+        **named: float,
+    ) -> None:
         """Add or change any number of members, in groups. This is not atomic.
 
         Args:
             scores: A mapping, or pairs of member and score.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for each group, including retries.
+            **named: Further members. Pass those named `scores`, `ttl` or `timeout` in `scores`.
 
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        await self._run_groups("ZADD", writes_of(pairs_of(scores), _encoded), timeout)
+        given = scores.items() if isinstance(scores, AsyncMappingAccess) else scores
+        pairs = pairs_of(await async_collected(given), named, ttl=ttl, timeout=timeout)
+        await self._write_groups("ZADD", writes_of(pairs, _encoded), nothing, ttl, timeout)
 
     async def setdefault(
-        self, member: Key, default: float, *, timeout: float | None = None
+        self, member: Key, default: float, *, ttl: TTL = None, timeout: float | None = None
     ) -> float:  # type: ignore[override,unused-ignore]
         """Add a member unless it exists. This needs a majority of the key's replicas.
 
         Args:
             member: The member.
             default: The score of a new member.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -93,17 +133,21 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
         """
         score, name = _encoded((member, default))
         commands = ("ZADD", "NX", score, name), ("ZSCORE", name)
-        is_new, found = await self._run_all(*commands, timeout=timeout)
-        return float(default if is_new or found is None else found)
+
+        def result(is_new: int, found: float | None) -> float:
+            return float(default if is_new or found is None else found)
+
+        return await self._write_and_read(*commands, result, ttl=ttl, timeout=timeout)
 
     async def keep_highest(
-        self, member: Key, score: float, *, timeout: float | None = None
+        self, member: Key, score: float, *, ttl: TTL = None, timeout: float | None = None
     ) -> bool:
         """Set a member's score unless it has a higher one. This needs a majority of replicas.
 
         Args:
             member: The member, which is added if it is absent.
             score: The new score.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -114,14 +158,17 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             KVError: Any other failure. Nothing was changed.
         """
         words = _encoded((member, score))
-        return bool(await self._run("ZADD", "GT", "CH", *words, timeout=timeout, exact=True))
+        return await self._write("ZADD", "GT", "CH", *words, convert=bool, ttl=ttl, timeout=timeout)
 
-    async def keep_lowest(self, member: Key, score: float, *, timeout: float | None = None) -> bool:
+    async def keep_lowest(
+        self, member: Key, score: float, *, ttl: TTL = None, timeout: float | None = None
+    ) -> bool:
         """Set a member's score unless it has a lower one. This needs a majority of replicas.
 
         Args:
             member: The member, which is added if it is absent.
             score: The new score.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -132,42 +179,46 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             KVError: Any other failure. Nothing was changed.
         """
         words = _encoded((member, score))
-        return bool(await self._run("ZADD", "LT", "CH", *words, timeout=timeout, exact=True))
+        return await self._write("ZADD", "LT", "CH", *words, convert=bool, ttl=ttl, timeout=timeout)
 
-    async def incr(self, member: Key, by: float = 1, *, timeout: float | None = None) -> float:
+    async def incr(
+        self, member: Key, by: float = 1, *, ttl: TTL = None, timeout: float | None = None
+    ) -> float:
         """Add to a member's score, or to 0. This needs a majority of the key's replicas.
 
         Args:
             member: The member.
             by: The amount, which may be negative.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
             The new score.
 
         Raises:
-            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            Uncertain: The call may have been applied. `resolve` completes it, and counts it once.
             KVError: Any other failure. Nothing was changed.
         """
-        amount = number_bytes("by", by)
-        return float(await self._run("ZINCRBY", amount, name_bytes(member), timeout=timeout))
+        words = number_bytes("by", by), name_bytes(member)
+        return await self._write("ZINCRBY", *words, convert=float, ttl=ttl, timeout=timeout)
 
-    async def discard(self, *members: Key, timeout: float | None = None) -> int:
+    async def discard(self, *members: Key, ttl: TTL = None, timeout: float | None = None) -> int:
         """Remove members, whether or not they exist.
 
         Args:
             *members: The members.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for each group, including retries.
 
         Returns:
-            How many of them a read found just before the last attempt.
+            How many of them existed.
 
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
         groups = writes_of(members, lambda member: (name_bytes(member),))
-        return sum(await self._run_groups("ZREM", groups, timeout))
+        return await self._write_groups("ZREM", groups, int, ttl, timeout)
 
     async def discard_between(
         self, low: float, high: float, *, timeout: float | None = None
@@ -186,7 +237,15 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        return int(await self._run("ZREMRANGEBYSCORE", *_bounds(low, high), timeout=timeout))
+        return await self._write(
+            "ZREMRANGEBYSCORE", *_bounds(low, high), convert=int, timeout=timeout
+        )
+
+    @overload  # type: ignore[override,unused-ignore]
+    async def pop(self, member: Key, *, timeout: float | None = None) -> float: ...
+
+    @overload
+    async def pop(self, member: Key, default: D, *, timeout: float | None = None) -> float | D: ...
 
     async def pop(
         self, member: Key, default: Any = MISSING, *, timeout: float | None = None
@@ -206,13 +265,17 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        if (
-            score := await self._pop_member("ZSCORE", "ZREM", name_bytes(member), timeout)
-        ) is not None:
-            return float(score)
-        if default is MISSING:
-            raise KeyError(member)
-        return default
+
+        def result(score: float | None) -> Any:
+            if score is None and default is MISSING:
+                raise KeyError(member)
+            return default if score is None else float(score)
+
+        if (score := await self.get(member, timeout=timeout)) is None:
+            return result(None)
+        return await self._pop_member(
+            ("ZSCORE", "ZREM"), name_bytes(member), result, timeout, score
+        )
 
     async def pop_min(self, *, wait: float = 0, timeout: float | None = None) -> tuple[K, float]:
         """Remove the first member, which no other caller gets. This needs a majority of replicas.
@@ -229,7 +292,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        return self._popped(await self._run_waiting("ZPOPMIN", wait=wait, timeout=timeout))
+        return await self._pop_waiting("ZPOPMIN", convert=self._popped, wait=wait, timeout=timeout)
 
     async def pop_max(self, *, wait: float = 0, timeout: float | None = None) -> tuple[K, float]:
         """Remove the last member, which no other caller gets. This needs a majority of replicas.
@@ -246,16 +309,23 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        return self._popped(await self._run_waiting("ZPOPMAX", wait=wait, timeout=timeout))
+        return await self._pop_waiting("ZPOPMAX", convert=self._popped, wait=wait, timeout=timeout)
 
     async def rank(
-        self, member: Key, *, reverse: bool = False, timeout: float | None = None
+        self,
+        member: Key,
+        *,
+        reverse: bool = False,
+        r: int | None = None,
+        timeout: float | None = None,
     ) -> int:
         """Find a member's position. A large key is slow only at first.
 
         Args:
             member: The member.
             reverse: Count from the highest score.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -266,7 +336,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             KVError: The read failed.
         """
         name = "ZREVRANK" if reverse else "ZRANK"
-        if (rank := await self._run(name, name_bytes(member), timeout=timeout)) is None:
+        if (rank := await self._read(name, name_bytes(member), r=r, timeout=timeout)) is None:
             raise KeyError(member)
         return int(rank)
 
@@ -276,6 +346,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
         stop: int | None = None,
         *,
         reverse: bool = False,
+        r: int | None = None,
         timeout: float | None = None,
     ) -> list[tuple[K, float]]:
         """Read up to 100,000 members by position. `range(0, 10, reverse=True)` is the top ten.
@@ -284,6 +355,8 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             start: The first position, as in a slice.
             stop: The position after the last, as in a slice.
             reverse: Count from the highest score.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -293,7 +366,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             KVError: The read failed.
         """
         options = ("REV", "WITHSCORES") if reverse else ("WITHSCORES",)
-        found = await self._run("ZRANGE", *inclusive(start, stop), *options, timeout=timeout)
+        found = await self._read("ZRANGE", *inclusive(start, stop), *options, r=r, timeout=timeout)
         return [(self._codec.name(member), float(score)) for member, score in found]
 
     async def between(
@@ -302,6 +375,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
         high: float = math.inf,
         *,
         reverse: bool = False,
+        r: int | None = None,
         timeout: float | None = None,
     ) -> AsyncIterator[tuple[K, float]]:
         """Iterate over any number of members whose scores lie in a range, one page at a time.
@@ -310,6 +384,8 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             low: The lowest score, inclusive.
             high: The highest score, inclusive.
             reverse: Begin with the highest score.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for each page.
 
         Returns:
@@ -320,15 +396,19 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
         """
         pages = ScorePages(*_bounds(low, high), reverse=reverse)
         while not pages.is_complete:
-            page, count = await self._page(pages.command, pages.count, timeout)
+            page, count = await self._page(pages.command, pages.count, r, timeout)
             for member, score in pages.take(page, count):
                 yield self._codec.name(member), score
 
-    async def contains(self, member: Key, *, timeout: float | None = None) -> bool:
+    async def contains(
+        self, member: Key, *, r: int | None = None, timeout: float | None = None
+    ) -> bool:
         """Check whether a member exists.
 
         Args:
             member: The member.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -337,16 +417,23 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
         Raises:
             KVError: The read failed.
         """
-        return await self.get(member, timeout=timeout) is not None
+        return await self.get(member, r=r, timeout=timeout) is not None
 
     async def length(
-        self, low: float = -math.inf, high: float = math.inf, *, timeout: float | None = None
+        self,
+        low: float = -math.inf,
+        high: float = math.inf,
+        *,
+        r: int | None = None,
+        timeout: float | None = None,
     ) -> int:
         """Count the members, or those in a range of scores. A large key is slow only at first.
 
         Args:
             low: The lowest score, inclusive.
             high: The highest score, inclusive.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -356,18 +443,18 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             KVError: The read failed.
         """
         if (low, high) == (-math.inf, math.inf):
-            return int(await self._run("ZCARD", timeout=timeout))
-        return int(await self._run("ZCOUNT", *_bounds(low, high), timeout=timeout))
+            return int(await self._read("ZCARD", r=r, timeout=timeout))
+        return int(await self._read("ZCOUNT", *_bounds(low, high), r=r, timeout=timeout))
 
-    def _items(self, timeout: float | None) -> AsyncIterator[tuple[K, float]]:
-        return self.between(timeout=timeout)
+    def _items(self, r: int | None) -> AsyncIterator[tuple[K, float]]:
+        return self.between(r=r)
 
-    async def _names(self, timeout: float | None) -> AsyncIterator[K]:
-        async for member, _ in self.between(timeout=timeout):
+    async def _names(self, r: int | None) -> AsyncIterator[K]:
+        async for member, _ in self.between(r=r):
             yield member
 
-    async def _remove(self, name: Key) -> bool:
-        return bool(await self._run("ZREM", name_bytes(name), timeout=None, exact=True))
+    async def _remove(self, name: Key) -> None:
+        await self._remove_existing("ZREM", name)
 
     def _popped(self, reply: list[Any] | None) -> tuple[K, float]:
         if not reply:

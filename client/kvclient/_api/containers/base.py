@@ -7,24 +7,28 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
-from typing import Any, Generic
+from functools import partial
+from typing import Any, Generic, TypeVar
 
 from kvclient._api.commands import Commands
-from kvclient._base.ttl import ExpiresAt
+from kvclient._base.ttl import TTL, ExpiresAt
 from kvclient._calls import validation
-from kvclient._calls.commands import Argument, seconds_of_pttl
+from kvclient._calls.commands import Argument, nothing, only_reply, request_of, seconds_of_pttl
 from kvclient._calls.conditions import wait_seconds
-from kvclient._calls.members import GROUP_MEMBERS, PAGE_MEMBERS, Codec, K, V
+from kvclient._calls.members import GROUP_MEMBERS, PAGE_MEMBERS, Codec, K, V, name_bytes
+from kvclient._calls.pipeline import GroupedWrite, Pipeline
 from kvclient._calls.validation import Key
 from kvclient.errors import (
     InvalidRequest,
     KVError,
-    PartialFailure,
     Uncertain,
     WrongType,
     unrepeatable,
 )
+from kvproto.policy.command_retries import digest_of, score_text
 from kvproto.process.real_time import monotonic
+
+T = TypeVar("T")
 
 _BLOCK_S = 0.001, 60.0
 """The shortest and the longest time for which one request waits. Redis takes 0 to mean forever."""
@@ -44,10 +48,12 @@ class Container(Generic[K, V]):
         """The key."""
         return self._key
 
-    def exists(self, *, timeout: float | None = None) -> bool:
+    def exists(self, *, r: int | None = None, timeout: float | None = None) -> bool:
         """Check whether the key exists. A typed key exists as long as it has a member.
 
         Args:
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -56,7 +62,7 @@ class Container(Generic[K, V]):
         Raises:
             KVError: The read failed.
         """
-        return bool(self._run("EXISTS", timeout=timeout))
+        return bool(self._read("EXISTS", r=r, timeout=timeout))
 
     def delete(self, *, timeout: float | None = None) -> None:
         """Delete the key with all its members. This is one write, whatever their number.
@@ -68,10 +74,22 @@ class Container(Generic[K, V]):
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        self._run("DEL", timeout=timeout)
+        self._write("DEL", convert=nothing, timeout=timeout)
+
+    def clear(self, *, timeout: float | None = None) -> None:
+        """Delete the key, as `delete` does. Its TTL ends with it.
+
+        Args:
+            timeout: Seconds for the whole call, including retries.
+
+        Raises:
+            Uncertain: The key may or may not have been deleted.
+            KVError: Any other failure. Nothing was deleted.
+        """
+        self.delete(timeout=timeout)
 
     def expire(self, ttl: float | timedelta | ExpiresAt, *, timeout: float | None = None) -> bool:
-        """Set the TTL of the whole key. Writing members does not change it.
+        """Set the TTL of the whole key. Writing members changes it only with `ttl`.
 
         Args:
             ttl: Seconds from now, a timedelta, an `ExpiresAt`, or `math.inf` for no expiry.
@@ -87,15 +105,19 @@ class Container(Generic[K, V]):
         if not (lifetime := validation.ttl_milliseconds(ttl)):
             raise TypeError("ttl must not be None; pass math.inf for no expiry")
         if not isinstance(lifetime, ExpiresAt):
-            return bool(self._run("PEXPIRE", lifetime, timeout=timeout))
+            return self._write("PEXPIRE", lifetime, convert=bool, timeout=timeout)
         if lifetime.expires_ms:
-            return bool(self._run("PEXPIREAT", lifetime.expires_ms, timeout=timeout))
-        return any(self._run_all(("PERSIST",), ("EXISTS",), timeout=timeout))
+            return self._write("PEXPIREAT", lifetime.expires_ms, convert=bool, timeout=timeout)
+        return self._write_and_read(
+            ("PERSIST",), ("EXISTS",), lambda *replies: any(replies), timeout=timeout
+        )
 
-    def ttl(self, *, timeout: float | None = None) -> float | None:
+    def ttl(self, *, r: int | None = None, timeout: float | None = None) -> float | None:
         """Read the remaining TTL of the key.
 
         Args:
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -104,92 +126,194 @@ class Container(Generic[K, V]):
         Raises:
             KVError: The read failed.
         """
-        return seconds_of_pttl(self._run("PTTL", timeout=timeout))
+        return seconds_of_pttl(self._read("PTTL", r=r, timeout=timeout))
 
-    def _run_waiting(
-        self, name: str, *arguments: Argument, wait: float, timeout: float | None
+    # ---- reading ----
+
+    def _read(
+        self, name: str, *arguments: Argument, r: int | None = None, timeout: float | None
     ) -> Any:
-        """Run a command that removes something, or its blocking form for `wait` seconds."""
-        left_s = wait_seconds(wait)
-        ends_at = monotonic() + left_s
-        default_s = self._keyspace._connection.timeout_s  # noqa: SLF001
-        timeout_s = validation.timeout_seconds(timeout, default_s)
-        reply = None if left_s else self._run(name, *arguments, timeout=timeout_s)
-        while reply is None and left_s > 0:
-            block_s = max(_BLOCK_S[0], min(left_s, _BLOCK_S[1]))
-            reply = self._run(f"B{name}", *arguments, block_s, timeout=block_s + timeout_s)
-            left_s = ends_at - monotonic()
-        return reply
+        """Run a command that only reads the key, and return its reply."""
+        request = request_of(self._keyspace.name, [(name, self._key, *arguments)], r=r)
+        pipeline = Pipeline(request, repeat_writes=False)
+        return self._keyspace._complete(pipeline, only_reply, timeout)  # noqa: SLF001
 
-    def _run(
-        self, name: str, *arguments: Argument, timeout: float | None, exact: bool = False
-    ) -> Any:
-        """Run a command on the key. With `exact`, its reply is never that of a repeated write."""
-        commands = [(name, self._key, *arguments)]
-        replies = self._keyspace.run_commands(commands, repeat_writes=not exact, timeout=timeout)
-        return replies[0]
-
-    def _run_all(self, *commands: tuple[Argument, ...], timeout: float | None) -> list[Any]:
-        """Run a write and a read on the key in one request, and raise the first error."""
-        try:
-            return self._keyspace.run_commands(
-                [(name, self._key, *rest) for name, *rest in commands], timeout=timeout
-            )
-        except PartialFailure as failure:
-            place, error = next(iter(failure.errors.items()))
-            if place:
-                text = f"the write succeeded, but not the read after it: {error}"
-                raise unrepeatable(Uncertain(text)) from error
-            raise error from None
-
-    def _pop_member(self, read: str, remove: str, member: bytes, timeout: float | None) -> Any:
-        """Read and remove a member in one request, which the node runs under one latch."""
-        commands = [(name, self._key, member) for name in (read, remove)]
-        try:
-            replies = self._keyspace.run_commands(commands, repeat_writes=False, timeout=timeout)
-        except PartialFailure as failure:
-            if 1 in failure.errors:
-                raise failure.errors[1] from None
-            text = f"the member was removed, but could not be read: {failure.errors[0]}"
-            raise unrepeatable(Uncertain(text)) from failure
-        return replies[0]
-
-    def _run_groups(
-        self, name: str, groups: Iterable[list[bytes]], timeout: float | None
-    ) -> list[int]:
-        """Run a command for each group of members, and return the replies."""
-        replies: list[int] = []
-        default_s = self._keyspace._connection.timeout_s  # noqa: SLF001
-        for group in groups:
-            # The timeout is for `GROUP_MEMBERS` members, of which each has up to two arguments.
-            shares = math.ceil(len(group) / (2 * GROUP_MEMBERS))
-            timeout_s = shares * validation.timeout_seconds(timeout, default_s)
-            try:
-                replies.append(self._run(name, *group, timeout=timeout_s))
-            except KVError as error:
-                if not replies:
-                    raise
-                text = f"only the first {len(replies):,} groups of members are confirmed: {error}"
-                partial = Uncertain(text, replies=error.replies)
-                partial.retry_safe = error.retry_safe and not name.endswith("PUSH")
-                raise partial from error
-        return replies
-
-    def _scan(self, name: str, timeout: float | None) -> Iterator[list[bytes]]:
+    def _scan(self, name: str, r: int | None, timeout: float | None) -> Iterator[list[bytes]]:
         """Yield the pages of HSCAN, SSCAN or ZSCAN."""
         cursor = b""
         while cursor != b"0":
-            cursor, page = self._run(name, cursor or 0, "COUNT", PAGE_MEMBERS, timeout=timeout)
+            cursor, page = self._read(
+                name, cursor or 0, "COUNT", PAGE_MEMBERS, r=r, timeout=timeout
+            )
             yield page
 
     def _page(
-        self, command: Callable[[int], tuple[Any, ...]], count: int, timeout: float | None
+        self,
+        command: Callable[[int], tuple[Any, ...]],
+        count: int,
+        r: int | None,
+        timeout: float | None,
     ) -> tuple[list[Any], int]:
         """Read up to `count` members, or fewer if they are large. Return them and that limit."""
         while True:
             try:
-                return self._run(*command(count), timeout=timeout), count
+                return self._read(*command(count), r=r, timeout=timeout), count
             except InvalidRequest as error:
                 if count == 1 or isinstance(error, WrongType):
                     raise
                 count = max(1, count // 8)
+
+    # ---- writing ----
+
+    def _pipeline(
+        self, *commands: tuple[Argument, ...], ttl: TTL = None, is_exact: bool = False
+    ) -> Pipeline:
+        """Return the pipeline of some commands, each without the key."""
+        keyed = [(name, self._key, *rest) for name, *rest in commands]
+        request = request_of(self._keyspace.name, keyed, ttl=ttl)
+        return Pipeline(request, repeat_writes=True, is_exact=is_exact)
+
+    def _complete(
+        self, pipeline: Pipeline, convert: Callable[[list[Any]], T], timeout: float | None
+    ) -> T:
+        """Run a pipeline. `convert` gives the call's result, also for `Uncertain.resolve`."""
+        return self._keyspace._complete(pipeline, convert, timeout)  # noqa: SLF001
+
+    def _write(
+        self,
+        *command: Argument,
+        convert: Callable[[Any], T],
+        ttl: TTL = None,
+        timeout: float | None,
+        is_exact: bool = False,
+    ) -> T:
+        """Run one command, and convert its reply. `is_exact` is as for `Pipeline`."""
+        pipeline = self._pipeline(command, ttl=ttl, is_exact=is_exact)
+        return self._complete(pipeline, lambda each: convert(only_reply(each)), timeout)
+
+    def _write_and_read(
+        self,
+        write: tuple[Argument, ...],
+        read: tuple[Argument, ...],
+        convert: Callable[[Any, Any], T],
+        *,
+        ttl: TTL = None,
+        timeout: float | None,
+    ) -> T:
+        """Run a write and a read in one request, and convert their replies."""
+
+        def both(results: list[Any]) -> T:
+            written = only_reply(results[:1])
+            if isinstance(error := results[1], KVError):
+                text = f"the write succeeded, but not the read after it: {error}"
+                raise unrepeatable(Uncertain(text)) from error
+            return convert(written, results[1])
+
+        return self._complete(self._pipeline(write, read, ttl=ttl), both, timeout)
+
+    def _remove_existing(
+        self, command: str, name: Key, ttl: TTL = None, timeout: float | None = None
+    ) -> None:
+        """Remove a member, or raise KeyError if it is absent."""
+
+        def require(count: int) -> None:
+            if not count:
+                raise KeyError(name)
+
+        self._write(
+            command, name_bytes(name), convert=require, ttl=ttl, timeout=timeout, is_exact=True
+        )
+
+    def _pop_member(
+        self,
+        commands: tuple[str, str],
+        member: bytes,
+        convert: Callable[[Any], T],
+        timeout: float | None,
+        last_read: bytes | float,
+    ) -> T:
+        """Read and remove a member in one request, which the node runs under one latch.
+
+        `convert` gets the value, or None if the member is absent. A retry finds only a digest of
+        the value that an earlier attempt has removed, which it compares with `last_read`.
+        """
+        pipeline = self._pipeline(*[(name, member) for name in commands], is_exact=True)
+
+        shown = last_read if isinstance(last_read, bytes) else score_text(last_read)
+
+        def value(results: list[Any]) -> T:
+            if not only_reply(results[1:]):
+                return convert(None)
+            if pipeline.replaced_digest == digest_of(shown):
+                return convert(last_read)
+            if pipeline.replaced_digest or isinstance(results[0], KVError):
+                why = "its reply was lost" if pipeline.replaced_digest else results[0]
+                text = f"the member was removed, but could not be read: {why}"
+                raise unrepeatable(Uncertain(text))
+            return convert(results[0])
+
+        return self._complete(pipeline, value, timeout)
+
+    def _pop_waiting(
+        self,
+        name: str,
+        *arguments: Argument,
+        convert: Callable[[Any], T],
+        wait: float,
+        timeout: float | None,
+    ) -> T:
+        """Run a command that removes something, or its blocking form for `wait` seconds."""
+
+        def result(results: list[Any]) -> T:
+            return convert(only_reply(results))
+
+        left_s = wait_seconds(wait)
+        ends_at = monotonic() + left_s
+        timeout_s = self._timeout_s(timeout)
+        if not left_s:
+            return self._write(name, *arguments, convert=convert, timeout=timeout_s)
+        reply = None
+        while reply is None and left_s > 0:
+            block_s = max(_BLOCK_S[0], min(left_s, _BLOCK_S[1]))
+            pipeline = self._pipeline((f"B{name}", *arguments, block_s))
+            try:
+                reply = self._complete(pipeline, only_reply, block_s + timeout_s)
+            except Uncertain as error:
+                if error.resolver is not None:
+                    error.resolver = partial(self._complete, pipeline, result)
+                raise
+            left_s = ends_at - monotonic()
+        return convert(reply)
+
+    def _write_groups(
+        self,
+        name: str,
+        groups: Iterable[list[bytes]],
+        convert: Callable[[int], T],
+        ttl: TTL,
+        timeout: float | None,
+    ) -> T:
+        """Run a command for each group of members, and convert the sum of the replies."""
+        validation.ttl_milliseconds(ttl)  # It must be valid even if there are no members.
+        pipelines = (self._pipeline((name, *group), ttl=ttl) for group in groups)
+        return self._continue(GroupedWrite(pipelines), convert, timeout)
+
+    def _continue(
+        self, groups: GroupedWrite, convert: Callable[[int], T], timeout: float | None
+    ) -> T:
+        while pipeline := groups.current or next(groups.remaining, None):
+            groups.current, command = pipeline, pipeline.request.commands[0].arguments
+            # The timeout is for `GROUP_MEMBERS` members, of which each has up to two arguments.
+            shares = math.ceil((len(command) - 2) / (2 * GROUP_MEMBERS))
+            try:
+                reply = self._complete(pipeline, only_reply, shares * self._timeout_s(timeout))
+            except KVError as error:
+                failure = groups.failure(error, is_push=command[0].endswith(b"PUSH"))
+                if isinstance(failure, Uncertain) and pipeline.can_resume:
+                    failure.resolver = partial(self._continue, groups, convert)
+                raise failure from failure.__cause__
+            groups.current, groups.done, groups.total = None, groups.done + 1, groups.total + reply
+        return convert(groups.total)
+
+    def _timeout_s(self, timeout: float | None) -> float:
+        return validation.timeout_seconds(timeout, self._keyspace._connection.timeout_s)  # noqa: SLF001

@@ -4,14 +4,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from typing import Any, Literal, TypeAlias
 
 from kvclient._api.containers.base import Container
 from kvclient._api.containers.protocols import SequenceAccess
+from kvclient._base.sources import Source, collected
+from kvclient._base.ttl import TTL
 from kvclient._calls import validation
-from kvclient._calls.commands import Argument
+from kvclient._calls.commands import Argument, nothing
 from kvclient._calls.members import (
     PAGE_MEMBERS,
     V,
@@ -34,57 +36,67 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
     the key's replicas. Every call raises `WrongType` if the key has another type.
     """
 
-    def append(self, item: V, *, timeout: float | None = None) -> None:
+    def append(self, item: V, *, ttl: TTL = None, timeout: float | None = None) -> None:
         """Add an item at the right end.
 
         Args:
             item: The item.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        self._run("RPUSH", *self._encoded(item), timeout=timeout)
+        self._write("RPUSH", *self._encoded(item), convert=nothing, ttl=ttl, timeout=timeout)
 
-    def appendleft(self, item: V, *, timeout: float | None = None) -> None:
+    def appendleft(self, item: V, *, ttl: TTL = None, timeout: float | None = None) -> None:
         """Add an item at the left end.
 
         Args:
             item: The item.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        self._run("LPUSH", *self._encoded(item), timeout=timeout)
+        self._write("LPUSH", *self._encoded(item), convert=nothing, ttl=ttl, timeout=timeout)
 
-    def extend(self, items: Iterable[V], *, timeout: float | None = None) -> None:
+    def extend(self, items: Source[V], *, ttl: TTL = None, timeout: float | None = None) -> None:
         """Add any number of items at the right end, in groups. This is not atomic.
 
         Args:
             items: The items.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for each group, including retries.
 
         Raises:
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        self._run_groups("RPUSH", writes_of(items, self._encoded), timeout)
+        self._write_groups(
+            "RPUSH", writes_of(collected(items), self._encoded), nothing, ttl, timeout
+        )
 
-    def extendleft(self, items: Iterable[V], *, timeout: float | None = None) -> None:
+    def extendleft(
+        self, items: Source[V], *, ttl: TTL = None, timeout: float | None = None
+    ) -> None:
         """Add any number of items at the left end, one after the other, which reverses them.
 
         Args:
             items: The items.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for each group, including retries.
 
         Raises:
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        self._run_groups("LPUSH", writes_of(items, self._encoded), timeout)
+        self._write_groups(
+            "LPUSH", writes_of(collected(items), self._encoded), nothing, ttl, timeout
+        )
 
     def pop(self, *, wait: float = 0, timeout: float | None = None) -> V:
         """Remove the item at the right end. No other caller gets it.
@@ -99,7 +111,8 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
         Raises:
             IndexError: The list is empty.
             DecodeError: The item is not in the view's format. It is in the error's `value`.
-            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            Uncertain: An item may have been taken. `resolve` returns it, and otherwise the
+                cluster's `pop_in_doubt` applies to it.
             KVError: Any other failure. Nothing was changed.
         """
         return self._take("RPOP", wait=wait, timeout=timeout)
@@ -117,7 +130,8 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
         Raises:
             IndexError: The list is empty.
             DecodeError: The item is not in the view's format. It is in the error's `value`.
-            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            Uncertain: An item may have been taken. `resolve` returns it, and otherwise the
+                cluster's `pop_in_doubt` applies to it.
             KVError: Any other failure. Nothing was changed.
         """
         return self._take("LPOP", wait=wait, timeout=timeout)
@@ -155,11 +169,13 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
         arguments = validation.key_bytes(destination), take, put
         return self._take("LMOVE", *arguments, wait=wait, timeout=timeout)
 
-    def get(self, index: int, *, timeout: float | None = None) -> V:
+    def get(self, index: int, *, r: int | None = None, timeout: float | None = None) -> V:
         """Read one item. The middle of a long list is slow only at first.
 
         Args:
             index: The position. A negative one counts from the right end.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -169,7 +185,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
             IndexError: The list has no such position.
             KVError: The read failed.
         """
-        if (stored := self._run("LINDEX", index_of(index), timeout=timeout)) is None:
+        if (stored := self._read("LINDEX", index_of(index), r=r, timeout=timeout)) is None:
             raise IndexError("list index out of range")
         return self._codec.value(self._key, stored)
 
@@ -187,20 +203,29 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
             KVError: Any other failure. Nothing was changed.
         """
         try:
-            self._run("LSET", index_of(index), *self._encoded(item), timeout=timeout)
+            self._write(
+                "LSET", index_of(index), *self._encoded(item), convert=nothing, timeout=timeout
+            )
         except InvalidRequest as error:
             if error.reason is not Reason.NO_SUCH_INDEX:
                 raise
             raise IndexError("list assignment index out of range") from None
 
     def range(
-        self, start: int | None = None, stop: int | None = None, *, timeout: float | None = None
+        self,
+        start: int | None = None,
+        stop: int | None = None,
+        *,
+        r: int | None = None,
+        timeout: float | None = None,
     ) -> list[V]:
         """Read up to 100,000 items by position. To read more, iterate over the list.
 
         Args:
             start: The first position, as in a slice.
             stop: The position after the last, as in a slice.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -209,7 +234,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
         Raises:
             KVError: The read failed.
         """
-        found = self._run("LRANGE", *inclusive(start, stop), timeout=timeout)
+        found = self._read("LRANGE", *inclusive(start, stop), r=r, timeout=timeout)
         return [self._codec.value(self._key, each) for each in found]
 
     def trim(
@@ -226,7 +251,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        self._run("LTRIM", *inclusive(start, stop), timeout=timeout)
+        self._write("LTRIM", *inclusive(start, stop), convert=nothing, timeout=timeout)
 
     def remove(self, item: V, *, timeout: float | None = None) -> None:
         """Remove the first occurrence of an item.
@@ -241,20 +266,32 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
             KVError: Any other failure. Nothing was changed.
         """
         encoded = self._codec.values.encode(item)
-        if self._run("LREM", 1, encoded, timeout=timeout):
+        if self._write("LREM", 1, encoded, convert=int, timeout=timeout):
             return
         if self._has_other_encodings:
-            for stored in self._stored_items(reverse=False, timeout=timeout):
+            for stored in self._stored_items(reverse=False, r=None, timeout=timeout):
                 is_equal = self._codec.values.holds(stored, encoded)
-                if is_equal and self._run("LREM", 1, stored, timeout=timeout):
+                if is_equal and self._write("LREM", 1, stored, convert=bool, timeout=timeout):
                     return
         raise ValueError("the item is not in the list")
 
-    def index(self, item: V, *, timeout: float | None = None) -> int:  # type: ignore[override,unused-ignore]
+    def index(  # type: ignore[override,unused-ignore]
+        self,
+        item: V,
+        start: int = 0,
+        stop: int | None = None,
+        *,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> int:
         """Find the first occurrence of an item.
 
         Args:
             item: The item, which is compared as for `remove`.
+            start: The first position to search.
+            stop: The position after the last one to search. Both may be negative, as in a slice.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -264,15 +301,22 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
             ValueError: The list does not have the item.
             KVError: The read failed.
         """
-        if not (positions := self._positions(item, timeout, most=1)):
+        is_whole = (start, stop) == (0, None)
+        positions = self._positions(item, r, timeout, most=int(is_whole))
+        if not is_whole:
+            allowed = range(self.length(r=r, timeout=timeout))[start:stop]
+            positions = [each for each in positions if each in allowed]
+        if not positions:
             raise ValueError("the item is not in the list")
         return positions[0]
 
-    def count(self, item: V, *, timeout: float | None = None) -> int:
+    def count(self, item: V, *, r: int | None = None, timeout: float | None = None) -> int:
         """Count the occurrences of an item.
 
         Args:
             item: The item, which is compared as for `remove`.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -281,13 +325,15 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
         Raises:
             KVError: The read failed.
         """
-        return len(self._positions(item, timeout))
+        return len(self._positions(item, r, timeout))
 
-    def contains(self, item: V, *, timeout: float | None = None) -> bool:
+    def contains(self, item: V, *, r: int | None = None, timeout: float | None = None) -> bool:
         """Check whether the list has an item.
 
         Args:
             item: The item, which is compared as for `remove`.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -296,12 +342,14 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
         Raises:
             KVError: The read failed.
         """
-        return bool(self._positions(item, timeout, most=1))
+        return bool(self._positions(item, r, timeout, most=1))
 
-    def length(self, *, timeout: float | None = None) -> int:
+    def length(self, *, r: int | None = None, timeout: float | None = None) -> int:
         """Count the items.
 
         Args:
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -310,7 +358,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
         Raises:
             KVError: The read failed.
         """
-        return int(self._run("LLEN", timeout=timeout))
+        return int(self._read("LLEN", r=r, timeout=timeout))
 
     def __iter__(self) -> Iterator[V]:
         return self._items(reverse=False)
@@ -319,13 +367,13 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
     def _has_other_encodings(self) -> bool:
         return self._codec.values.is_equal is not None
 
-    def _positions(self, item: V, timeout: float | None, most: int = 0) -> list[int]:
+    def _positions(self, item: V, r: int | None, timeout: float | None, most: int = 0) -> list[int]:
         """Return the first `most` positions of an item, or all of them for 0."""
         encoded = self._codec.values.encode(item)
         if not self._has_other_encodings:
-            return [*self._run("LPOS", encoded, "COUNT", most, timeout=timeout)]
+            return [*self._read("LPOS", encoded, "COUNT", most, r=r, timeout=timeout)]
         positions, position = [], -1
-        for stored in self._stored_items(reverse=False, timeout=timeout):
+        for stored in self._stored_items(reverse=False, r=r, timeout=timeout):
             position += 1
             if self._codec.values.holds(stored, encoded):
                 positions.append(position)
@@ -334,17 +382,19 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
         return positions
 
     def _items(self, *, reverse: bool) -> Iterator[V]:
-        for stored in self._stored_items(reverse=reverse, timeout=None):
+        for stored in self._stored_items(reverse=reverse, r=None, timeout=None):
             yield self._codec.value(self._key, stored)
 
-    def _stored_items(self, *, reverse: bool, timeout: float | None) -> Iterator[bytes]:
+    def _stored_items(
+        self, *, reverse: bool, r: int | None, timeout: float | None
+    ) -> Iterator[bytes]:
         def command(start: int, count: int) -> tuple[Argument, ...]:
             last = start + count - 1
             return ("LRANGE", ~last, ~start) if reverse else ("LRANGE", start, last)
 
         start, count = 0, PAGE_MEMBERS
         while True:
-            page, count = self._page(partial(command, start), count, timeout)
+            page, count = self._page(partial(command, start), count, r, timeout)
             for stored in reversed(page) if reverse else page:  # noqa: UP028, RUF100
                 yield stored
             if len(page) < count:
@@ -353,7 +403,10 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
 
     def _take(self, name: str, *arguments: Argument, wait: float, timeout: float | None) -> V:
         """Run a command that removes an item, or its blocking form, and return the item."""
-        if (reply := self._run_waiting(name, *arguments, wait=wait, timeout=timeout)) is None:
+        return self._pop_waiting(name, *arguments, convert=self._item, wait=wait, timeout=timeout)
+
+    def _item(self, reply: Any) -> V:
+        if reply is None:
             raise IndexError("pop from an empty list")
         return self._codec.value(self._key, reply[1] if isinstance(reply, list) else reply)
 

@@ -6,33 +6,39 @@ assignment cannot be awaited, so the async handles have only the named methods a
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import (
     AsyncIterator,
     Callable,
     ItemsView,
     Iterable,
     Iterator,
+    KeysView,
+    Mapping,
     MutableMapping,
     MutableSet,
     Sequence,
     Set,
     ValuesView,
 )
+from contextlib import suppress
+from itertools import islice
 from typing import Any, Final, Generic, Self, overload
 
+from kvclient._base.advice import AsyncHandleAdvice
 from kvclient._calls.members import K, V
-from kvclient._calls.validation import Key
+from kvclient._calls.validation import Key, require_several
 
 MISSING: Final = object()
 """Stands for an omitted default."""
+_POP_CANDIDATES = 64
 
 
 class _Sized:
-    """Adds `len()`, `clear()`, and a truth value that does not count the members."""
+    """Adds `len()`, and a truth value that does not count the members."""
 
     length: Callable[..., int]
     exists: Callable[..., bool]
-    delete: Callable[..., None]
 
     def __len__(self) -> int:
         return self.length()
@@ -40,21 +46,13 @@ class _Sized:
     def __bool__(self) -> bool:
         return self.exists()
 
-    def clear(self) -> None:
-        """Delete the key, as `delete` does. Its TTL ends with it.
-
-        Raises:
-            KVError: The write failed.
-        """
-        self.delete()
-
 
 class MappingAccess(_Sized, MutableMapping[K, V]):
     """Makes a hash or a sorted set a `MutableMapping`."""
 
     put: Callable[..., None]
     contains: Callable[..., bool]
-    _remove: Callable[..., bool]
+    _remove: Callable[..., None]
     _names: Callable[..., Iterator[K]]
     _items: Callable[..., Iterator[tuple[K, V]]]
 
@@ -68,8 +66,7 @@ class MappingAccess(_Sized, MutableMapping[K, V]):
         self.put(name, value)
 
     def __delitem__(self, name: K | Key) -> None:
-        if not self._remove(name):
-            raise KeyError(name)
+        self._remove(name)
 
     def __contains__(self, name: object) -> bool:
         return isinstance(name, str | bytes) and self.contains(name)
@@ -77,47 +74,138 @@ class MappingAccess(_Sized, MutableMapping[K, V]):
     def __iter__(self) -> Iterator[K]:
         return self._names(None)
 
-    def items(self) -> ItemsView[K, V]:
+    def __or__(self, other: Mapping[Any, V]) -> dict[Any, V]:
+        return self.copy() | dict(other.items())
+
+    def __ror__(self, other: Mapping[Any, V]) -> dict[Any, V]:
+        return dict(other.items()) | self.copy()
+
+    def __ior__(self, other: Mapping[Any, V]) -> Self:
+        self.update(other)
+        return self
+
+    def __reversed__(self) -> Iterator[K]:  # type: ignore[override,unused-ignore]
+        return reversed(list(iter(self)))
+
+    def copy(self) -> dict[K, V]:
+        """Read all pairs.
+
+        Returns:
+            A built-in dict.
+
+        Raises:
+            KVError: A page could not be read.
+        """
+        return dict(self._items(None))
+
+    def popitem(self) -> tuple[K, V]:
+        """Remove any pair. Concurrent callers get different ones.
+
+        Returns:
+            The name and its value or score.
+
+        Raises:
+            KeyError: The key is empty.
+            KVError: As for `pop`.
+        """
+        while names := [*islice(self, _POP_CANDIDATES)]:
+            for name in names:
+                with suppress(KeyError):
+                    return name, self.pop(name)
+        raise KeyError("popitem(): the key is empty")
+
+    def keys(self, *, r: int | None = None) -> KeysView[K]:
+        """Return a view of the fields or members, which reads one page of them at a time.
+
+        Args:
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
+
+        Returns:
+            A view that reads the key again whenever it is used.
+
+        Raises:
+            KVError: During iteration, if a page could not be read.
+        """
+        return KeysView(_Reader(self, r))
+
+    def items(self, *, r: int | None = None) -> ItemsView[K, V]:
         """Return a view of the pairs. `dict(x.items())` needs one request for each page of them.
 
+        Args:
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
+
         Returns:
             A view that reads the key again whenever it is used.
 
         Raises:
             KVError: During iteration, if a page could not be read.
         """
-        return _Items(self)
+        return _Items(_Reader(self, r))
 
-    def values(self) -> ValuesView[V]:
+    def values(self, *, r: int | None = None) -> ValuesView[V]:
         """Return a view of the values or scores, which reads one page of them at a time.
 
+        Args:
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
+
         Returns:
             A view that reads the key again whenever it is used.
 
         Raises:
             KVError: During iteration, if a page could not be read.
         """
-        return _Values(self)
+        return _Values(_Reader(self, r))
+
+
+class _Reader(Mapping[K, V]):
+    """Reads a hash or a sorted set for its views, with one value of r."""
+
+    def __init__(self, handle: Any, r: int | None) -> None:
+        self._handle, self._r = handle, r
+
+    def __repr__(self) -> str:
+        return repr(self._handle)
+
+    def __getitem__(self, name: K) -> V:
+        value: V = self._handle.get(name, MISSING, r=self._r)
+        if value is MISSING:
+            raise KeyError(name)
+        return value
+
+    def __contains__(self, name: object) -> bool:
+        return isinstance(name, str | bytes) and self._handle.contains(name, r=self._r)
+
+    def __len__(self) -> int:
+        return int(self._handle.length(r=self._r))
+
+    def __iter__(self) -> Iterator[K]:
+        return iter(self._handle._names(self._r))  # noqa: SLF001
+
+    def pairs(self) -> Iterator[tuple[K, V]]:
+        return iter(self._handle._items(self._r))  # noqa: SLF001
 
 
 class _Items(ItemsView[K, V]):
-    _mapping: MappingAccess[K, V]
+    _mapping: _Reader[K, V]
 
     def __iter__(self) -> Iterator[tuple[K, V]]:
-        return self._mapping._items(None)  # noqa: SLF001
+        return self._mapping.pairs()
 
 
 class _Values(ValuesView[V]):
-    _mapping: MappingAccess[Any, V]
+    _mapping: _Reader[Any, V]
 
     def __iter__(self) -> Iterator[V]:
-        return (value for _, value in self._mapping.items())
+        return (value for _, value in self._mapping.pairs())
 
     def __contains__(self, value: object) -> bool:
         return any(each == value for each in self)
 
 
-class AsyncMappingAccess(Generic[K, V]):
+class AsyncMappingAccess(AsyncHandleAdvice, Generic[K, V]):
     """Adds iteration to an async hash or sorted set."""
 
     _names: Callable[..., AsyncIterator[K]]
@@ -126,38 +214,50 @@ class AsyncMappingAccess(Generic[K, V]):
     def __aiter__(self) -> AsyncIterator[K]:
         return self._names(None)
 
-    def keys(self) -> AsyncIterator[K]:
+    def keys(self, *, r: int | None = None) -> AsyncIterator[K]:
         """Iterate over the fields or members, one page at a time.
 
+        Args:
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
+
         Returns:
             A one-pass iterator.
 
         Raises:
             KVError: During iteration, if a page could not be read.
         """
-        return self._names(None)
+        return self._names(r)
 
-    def items(self) -> AsyncIterator[tuple[K, V]]:
+    def items(self, *, r: int | None = None) -> AsyncIterator[tuple[K, V]]:
         """Iterate over the pairs, one page at a time.
 
+        Args:
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
+
         Returns:
             A one-pass iterator.
 
         Raises:
             KVError: During iteration, if a page could not be read.
         """
-        return self._items(None)
+        return self._items(r)
 
-    async def values(self) -> AsyncIterator[V]:
+    async def values(self, *, r: int | None = None) -> AsyncIterator[V]:
         """Iterate over the values or scores, one page at a time.
 
+        Args:
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
+
         Returns:
             A one-pass iterator.
 
         Raises:
             KVError: During iteration, if a page could not be read.
         """
-        async for _, value in self._items(None):
+        async for _, value in self._items(r):
             yield value
 
 
@@ -184,18 +284,146 @@ class SetAccess(_Sized, MutableSet[K]):
         return self
 
     def __iand__(self, members: Set[Any]) -> Self:
-        # "a" and b"a" are the same member, so comparing them as objects would remove too much.
-        kept = set(map(_as_bytes, members))
-        self.difference_update(each for each in self if _as_bytes(each) not in kept)
+        self.intersection_update(members)
         return self
+
+    def __ixor__(self, members: Set[Any]) -> Self:  # type: ignore[misc,override,unused-ignore]
+        self.symmetric_difference_update(members)
+        return self
+
+    def copy(self) -> set[K]:
+        """Read all members.
+
+        Returns:
+            A built-in set.
+
+        Raises:
+            KVError: A page could not be read.
+        """
+        return set(iter(self))
+
+    def intersection_update(self, *others: Iterable[Key]) -> None:
+        """Remove the members that one of the iterables lacks. This is not atomic.
+
+        Args:
+            *others: Iterables of members.
+
+        Raises:
+            KVError: A read or a write failed.
+        """
+        kept = [_names(each) for each in others]
+        self.difference_update(x for x in self if not all(_as_bytes(x) in each for each in kept))
+
+    def symmetric_difference_update(self, other: Iterable[Key]) -> None:
+        """Remove the given members that the set has, and add the others. This is not atomic.
+
+        Args:
+            other: An iterable of members.
+
+        Raises:
+            KVError: A read or a write failed.
+        """
+        given, present = _names(other), _names(self)
+        self.difference_update(given & present)
+        self.update(given - present)
+
+    def union(self, *others: Iterable[Any]) -> set[Any]:
+        """Read all members, and do as `set.union`.
+
+        Args:
+            *others: Iterables of members.
+
+        Returns:
+            A built-in set.
+
+        Raises:
+            KVError: A page could not be read.
+        """
+        return self.copy().union(*others)
+
+    def intersection(self, *others: Iterable[Any]) -> set[Any]:
+        """Read all members, and do as `set.intersection`.
+
+        Args:
+            *others: Iterables of members.
+
+        Returns:
+            A built-in set.
+
+        Raises:
+            KVError: A page could not be read.
+        """
+        return self.copy().intersection(*others)
+
+    def difference(self, *others: Iterable[Any]) -> set[Any]:
+        """Read all members, and do as `set.difference`.
+
+        Args:
+            *others: Iterables of members.
+
+        Returns:
+            A built-in set.
+
+        Raises:
+            KVError: A page could not be read.
+        """
+        return self.copy().difference(*others)
+
+    def symmetric_difference(self, other: Iterable[Any]) -> set[Any]:
+        """Read all members, and do as `set.symmetric_difference`.
+
+        Args:
+            other: An iterable of members.
+
+        Returns:
+            A built-in set.
+
+        Raises:
+            KVError: A page could not be read.
+        """
+        return self.copy().symmetric_difference(other)
+
+    def issubset(self, other: Iterable[Any]) -> bool:
+        """Read all members, and do as `set.issubset`.
+
+        Args:
+            other: An iterable of members.
+
+        Returns:
+            The result of the comparison.
+
+        Raises:
+            KVError: A page could not be read.
+        """
+        return self.copy().issubset(other)
+
+    def issuperset(self, other: Iterable[Any]) -> bool:
+        """Read all members, and do as `set.issuperset`.
+
+        Args:
+            other: An iterable of members.
+
+        Returns:
+            The result of the comparison.
+
+        Raises:
+            KVError: A page could not be read.
+        """
+        return self.copy().issuperset(other)
+
+
+def _names(members: Iterable[Any]) -> set[object]:
+    """Return members as bytes, because "a" and b"a" are the same member."""
+    require_several(members, "expected an iterable of members")
+    return set(map(_as_bytes, members))
 
 
 def _as_bytes(member: object) -> object:
     return member.encode(errors="surrogatepass") if isinstance(member, str) else member
 
 
-class AsyncSetAccess(Generic[K]):
-    """Empty async counterpart of `SetAccess`."""
+class AsyncSetAccess(AsyncHandleAdvice, Generic[K]):
+    """The async counterpart of `SetAccess`, which only explains the operators."""
 
 
 class EstimateAccess:
@@ -243,10 +471,28 @@ class SequenceAccess(_Sized, Sequence[V]):
     def __reversed__(self) -> Iterator[V]:
         return self._items(reverse=True)
 
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, list | deque | SequenceAccess):
+            return NotImplemented
+        return self is other or list(iter(self)) == list(iter(other))
+
+    __hash__ = object.__hash__  # Released programs can use a handle as a key.
+
+    def copy(self) -> deque[V]:
+        """Read all items.
+
+        Returns:
+            A `collections.deque`.
+
+        Raises:
+            KVError: A page could not be read.
+        """
+        return deque(iter(self))
+
     def __iadd__(self, items: Iterable[V]) -> Self:
         self.extend(items)
         return self
 
 
-class AsyncSequenceAccess(Generic[V]):
-    """Empty async counterpart of `SequenceAccess`."""
+class AsyncSequenceAccess(AsyncHandleAdvice, Generic[V]):
+    """The async counterpart of `SequenceAccess`, which only explains the operators."""

@@ -4,12 +4,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 from kvclient._api.containers.base import Container
 from kvclient._api.containers.protocols import EstimateAccess, SetAccess
-from kvclient._calls.members import K, index_of, name_bytes, writes_of
+from kvclient._base.sources import Source, collected
+from kvclient._base.ttl import TTL
+from kvclient._calls.commands import nothing
+from kvclient._calls.members import K, index_of, joined, name_bytes, writes_of
 from kvclient._calls.validation import Key, key_bytes
 from kvclient.errors import InvalidRequest
 
@@ -21,50 +24,61 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
     particular order. Every call raises `WrongType` if the key has another type.
     """
 
-    def add(self, member: Key, *, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
+    def add(self, member: Key, *, ttl: TTL = None, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
         """Add a member.
 
         Args:
             member: The member.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        self._run("SADD", name_bytes(member), timeout=timeout)
+        self._write("SADD", name_bytes(member), convert=nothing, ttl=ttl, timeout=timeout)
 
-    def update(self, members: Iterable[Key], *, timeout: float | None = None) -> None:
+    def update(
+        self,
+        members: Source[Key] = (),
+        *more: Source[Key],
+        ttl: TTL = None,
+        timeout: float | None = None,
+    ) -> None:
         """Add any number of members, in groups. This is not atomic.
 
         Args:
             members: The members.
+            *more: Further iterables of members.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for each group, including retries.
 
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        self._run_groups("SADD", writes_of(members, _encoded), timeout)
+        self._write_groups("SADD", _groups(members, *more), nothing, ttl, timeout)
 
-    def discard(self, member: Key, *, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
+    def discard(self, member: Key, *, ttl: TTL = None, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
         """Remove a member, whether or not the set has it.
 
         Args:
             member: The member.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        self._run("SREM", name_bytes(member), timeout=timeout)
+        self._write("SREM", name_bytes(member), convert=nothing, ttl=ttl, timeout=timeout)
 
-    def remove(self, member: Key, *, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
+    def remove(self, member: Key, *, ttl: TTL = None, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
         """Remove a member that the set has.
 
         Args:
             member: The member.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
@@ -72,21 +86,28 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        if not self._run("SREM", name_bytes(member), timeout=timeout, exact=True):
-            raise KeyError(member)
+        self._remove_existing("SREM", member, ttl, timeout)
 
-    def difference_update(self, members: Iterable[Key], *, timeout: float | None = None) -> None:
+    def difference_update(
+        self,
+        members: Source[Key] = (),
+        *more: Source[Key],
+        ttl: TTL = None,
+        timeout: float | None = None,
+    ) -> None:
         """Remove any number of members, in groups. This is not atomic.
 
         Args:
             members: The members.
+            *more: Further iterables of members.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for each group, including retries.
 
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        self._run_groups("SREM", writes_of(members, _encoded), timeout)
+        self._write_groups("SREM", _groups(members, *more), nothing, ttl, timeout)
 
     def pop(self, *, timeout: float | None = None) -> K:
         """Remove a random member, which no other caller gets. This needs a majority of replicas.
@@ -102,15 +123,17 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        if (member := self._run("SPOP", timeout=timeout)) is None:
+        if (member := self._write("SPOP", convert=lambda each: each, timeout=timeout)) is None:
             raise KeyError("pop from an empty set")
         return self._codec.name(member)
 
-    def sample(self, count: int, *, timeout: float | None = None) -> list[K]:
+    def sample(self, count: int, *, r: int | None = None, timeout: float | None = None) -> list[K]:
         """Read random members.
 
         Args:
             count: How many members to read.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -121,13 +144,15 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
         """
         if (count := index_of(count)) < 0:
             raise InvalidRequest(f"count must be at least 0, got {count}")
-        return list(map(self._codec.name, self._run("SRANDMEMBER", count, timeout=timeout)))
+        return list(map(self._codec.name, self._read("SRANDMEMBER", count, r=r, timeout=timeout)))
 
-    def contains(self, member: Key, *, timeout: float | None = None) -> bool:
+    def contains(self, member: Key, *, r: int | None = None, timeout: float | None = None) -> bool:
         """Check whether the set has a member.
 
         Args:
             member: The member.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -136,12 +161,14 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
         Raises:
             KVError: The read failed.
         """
-        return bool(self._run("SISMEMBER", name_bytes(member), timeout=timeout))
+        return bool(self._read("SISMEMBER", name_bytes(member), r=r, timeout=timeout))
 
-    def length(self, *, timeout: float | None = None) -> int:
+    def length(self, *, r: int | None = None, timeout: float | None = None) -> int:
         """Count the members. A large key is slow only at first.
 
         Args:
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -150,12 +177,28 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
         Raises:
             KVError: The read failed.
         """
-        return int(self._run("SCARD", timeout=timeout))
+        return int(self._read("SCARD", r=r, timeout=timeout))
 
-    def __iter__(self) -> Iterator[K]:
-        for page in self._scan("SSCAN", None):
+    def members(self, *, r: int | None = None, timeout: float | None = None) -> Iterator[K]:
+        """Iterate over the members, one page at a time, as iterating over the set does.
+
+        Args:
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
+            timeout: Seconds for each page.
+
+        Returns:
+            A one-pass iterator.
+
+        Raises:
+            KVError: During iteration, if a page could not be read.
+        """
+        for page in self._scan("SSCAN", r, timeout):
             for member in page:
                 yield self._codec.name(member)
+
+    def __iter__(self) -> Iterator[K]:
+        return self.members()
 
 
 class RemoteHyperLogLog(Container[Any, Any], EstimateAccess):
@@ -176,9 +219,9 @@ class RemoteHyperLogLog(Container[Any, Any], EstimateAccess):
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        self._run("PFADD", name_bytes(element), timeout=timeout)
+        self._write("PFADD", name_bytes(element), convert=nothing, timeout=timeout)
 
-    def update(self, elements: Iterable[Key], *, timeout: float | None = None) -> None:
+    def update(self, elements: Source[Key], *, timeout: float | None = None) -> None:
         """Add any number of elements, in groups. This is not atomic.
 
         Args:
@@ -189,13 +232,15 @@ class RemoteHyperLogLog(Container[Any, Any], EstimateAccess):
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        self._run_groups("PFADD", writes_of(elements, _encoded), timeout)
+        self._write_groups("PFADD", _groups(elements), nothing, None, timeout)
 
-    def count(self, *others: Key, timeout: float | None = None) -> int:
+    def count(self, *others: Key, r: int | None = None, timeout: float | None = None) -> int:
         """Estimate the number of distinct elements.
 
         Args:
             *others: The keys of further HyperLogLogs in this keyspace, whose elements count too.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -204,7 +249,7 @@ class RemoteHyperLogLog(Container[Any, Any], EstimateAccess):
         Raises:
             KVError: The read failed.
         """
-        return int(self._run("PFCOUNT", *map(key_bytes, others), timeout=timeout))
+        return int(self._read("PFCOUNT", *map(key_bytes, others), r=r, timeout=timeout))
 
     def merge(self, *others: Key, timeout: float | None = None) -> None:
         """Add the elements of other HyperLogLogs.
@@ -217,8 +262,12 @@ class RemoteHyperLogLog(Container[Any, Any], EstimateAccess):
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        self._run("PFMERGE", *map(key_bytes, others), timeout=timeout)
+        self._write("PFMERGE", *map(key_bytes, others), convert=nothing, timeout=timeout)
 
 
 def _encoded(member: Key) -> tuple[bytes]:
     return (name_bytes(member),)
+
+
+def _groups(*sources: Source[Key]) -> Iterator[list[bytes]]:
+    return writes_of(joined([collected(each) for each in sources]), _encoded)

@@ -6,11 +6,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, overload
 
 from kvclient._api.containers.base import Container
 from kvclient._api.containers.protocols import MISSING, MappingAccess
+from kvclient._base.sources import Source, collected
+from kvclient._base.ttl import TTL
+from kvclient._calls.commands import nothing
 from kvclient._calls.members import (
+    D,
     K,
     Pairs,
     inclusive,
@@ -31,12 +35,31 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
     key has another type.
     """
 
-    def get(self, member: Key, default: Any = None, *, timeout: float | None = None) -> Any:
+    @overload  # type: ignore[override,unused-ignore]
+    def get(
+        self, member: Key, *, r: int | None = None, timeout: float | None = None
+    ) -> float | None: ...
+
+    @overload
+    def get(
+        self, member: Key, default: D, *, r: int | None = None, timeout: float | None = None
+    ) -> float | D: ...
+
+    def get(
+        self,
+        member: Key,
+        default: Any = None,
+        *,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> Any:
         """Read a member's score.
 
         Args:
             member: The member.
             default: The result if the member is absent.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -45,42 +68,59 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
         Raises:
             KVError: The read failed.
         """
-        score = self._run("ZSCORE", name_bytes(member), timeout=timeout)
+        score = self._read("ZSCORE", name_bytes(member), r=r, timeout=timeout)
         return default if score is None else float(score)
 
-    def put(self, member: Key, score: float, *, timeout: float | None = None) -> None:
+    def put(
+        self, member: Key, score: float, *, ttl: TTL = None, timeout: float | None = None
+    ) -> None:
         """Add a member, or change its score.
 
         Args:
             member: The member.
             score: Its new score.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        self._run("ZADD", *_encoded((member, score)), timeout=timeout)
+        self._write("ZADD", *_encoded((member, score)), convert=nothing, ttl=ttl, timeout=timeout)
 
-    def update(self, scores: Pairs[float], *, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
+    def update(  # type: ignore[override,unused-ignore]
+        self,
+        scores: Pairs[float] | Source[tuple[Key, float]] | None = None,
+        *,
+        ttl: TTL = None,
+        timeout: float | None = None,
+        **named: float,
+    ) -> None:
         """Add or change any number of members, in groups. This is not atomic.
 
         Args:
             scores: A mapping, or pairs of member and score.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for each group, including retries.
+            **named: Further members. Pass those named `scores`, `ttl` or `timeout` in `scores`.
 
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        self._run_groups("ZADD", writes_of(pairs_of(scores), _encoded), timeout)
+        given = scores.items() if isinstance(scores, MappingAccess) else scores
+        pairs = pairs_of(collected(given), named, ttl=ttl, timeout=timeout)
+        self._write_groups("ZADD", writes_of(pairs, _encoded), nothing, ttl, timeout)
 
-    def setdefault(self, member: Key, default: float, *, timeout: float | None = None) -> float:  # type: ignore[override,unused-ignore]
+    def setdefault(
+        self, member: Key, default: float, *, ttl: TTL = None, timeout: float | None = None
+    ) -> float:  # type: ignore[override,unused-ignore]
         """Add a member unless it exists. This needs a majority of the key's replicas.
 
         Args:
             member: The member.
             default: The score of a new member.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -92,15 +132,21 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
         """
         score, name = _encoded((member, default))
         commands = ("ZADD", "NX", score, name), ("ZSCORE", name)
-        is_new, found = self._run_all(*commands, timeout=timeout)
-        return float(default if is_new or found is None else found)
 
-    def keep_highest(self, member: Key, score: float, *, timeout: float | None = None) -> bool:
+        def result(is_new: int, found: float | None) -> float:
+            return float(default if is_new or found is None else found)
+
+        return self._write_and_read(*commands, result, ttl=ttl, timeout=timeout)
+
+    def keep_highest(
+        self, member: Key, score: float, *, ttl: TTL = None, timeout: float | None = None
+    ) -> bool:
         """Set a member's score unless it has a higher one. This needs a majority of replicas.
 
         Args:
             member: The member, which is added if it is absent.
             score: The new score.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -111,14 +157,17 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             KVError: Any other failure. Nothing was changed.
         """
         words = _encoded((member, score))
-        return bool(self._run("ZADD", "GT", "CH", *words, timeout=timeout, exact=True))
+        return self._write("ZADD", "GT", "CH", *words, convert=bool, ttl=ttl, timeout=timeout)
 
-    def keep_lowest(self, member: Key, score: float, *, timeout: float | None = None) -> bool:
+    def keep_lowest(
+        self, member: Key, score: float, *, ttl: TTL = None, timeout: float | None = None
+    ) -> bool:
         """Set a member's score unless it has a lower one. This needs a majority of replicas.
 
         Args:
             member: The member, which is added if it is absent.
             score: The new score.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -129,42 +178,46 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             KVError: Any other failure. Nothing was changed.
         """
         words = _encoded((member, score))
-        return bool(self._run("ZADD", "LT", "CH", *words, timeout=timeout, exact=True))
+        return self._write("ZADD", "LT", "CH", *words, convert=bool, ttl=ttl, timeout=timeout)
 
-    def incr(self, member: Key, by: float = 1, *, timeout: float | None = None) -> float:
+    def incr(
+        self, member: Key, by: float = 1, *, ttl: TTL = None, timeout: float | None = None
+    ) -> float:
         """Add to a member's score, or to 0. This needs a majority of the key's replicas.
 
         Args:
             member: The member.
             by: The amount, which may be negative.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
             The new score.
 
         Raises:
-            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            Uncertain: The call may have been applied. `resolve` completes it, and counts it once.
             KVError: Any other failure. Nothing was changed.
         """
-        amount = number_bytes("by", by)
-        return float(self._run("ZINCRBY", amount, name_bytes(member), timeout=timeout))
+        words = number_bytes("by", by), name_bytes(member)
+        return self._write("ZINCRBY", *words, convert=float, ttl=ttl, timeout=timeout)
 
-    def discard(self, *members: Key, timeout: float | None = None) -> int:
+    def discard(self, *members: Key, ttl: TTL = None, timeout: float | None = None) -> int:
         """Remove members, whether or not they exist.
 
         Args:
             *members: The members.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             timeout: Seconds for each group, including retries.
 
         Returns:
-            How many of them a read found just before the last attempt.
+            How many of them existed.
 
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
         groups = writes_of(members, lambda member: (name_bytes(member),))
-        return sum(self._run_groups("ZREM", groups, timeout))
+        return self._write_groups("ZREM", groups, int, ttl, timeout)
 
     def discard_between(self, low: float, high: float, *, timeout: float | None = None) -> int:
         """Remove the members whose scores lie in a range.
@@ -181,7 +234,13 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        return int(self._run("ZREMRANGEBYSCORE", *_bounds(low, high), timeout=timeout))
+        return self._write("ZREMRANGEBYSCORE", *_bounds(low, high), convert=int, timeout=timeout)
+
+    @overload  # type: ignore[override,unused-ignore]
+    def pop(self, member: Key, *, timeout: float | None = None) -> float: ...
+
+    @overload
+    def pop(self, member: Key, default: D, *, timeout: float | None = None) -> float | D: ...
 
     def pop(self, member: Key, default: Any = MISSING, *, timeout: float | None = None) -> Any:
         """Remove a member and return its score. Only one of concurrent callers gets it.
@@ -199,11 +258,15 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        if (score := self._pop_member("ZSCORE", "ZREM", name_bytes(member), timeout)) is not None:
-            return float(score)
-        if default is MISSING:
-            raise KeyError(member)
-        return default
+
+        def result(score: float | None) -> Any:
+            if score is None and default is MISSING:
+                raise KeyError(member)
+            return default if score is None else float(score)
+
+        if (score := self.get(member, timeout=timeout)) is None:
+            return result(None)
+        return self._pop_member(("ZSCORE", "ZREM"), name_bytes(member), result, timeout, score)
 
     def pop_min(self, *, wait: float = 0, timeout: float | None = None) -> tuple[K, float]:
         """Remove the first member, which no other caller gets. This needs a majority of replicas.
@@ -220,7 +283,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        return self._popped(self._run_waiting("ZPOPMIN", wait=wait, timeout=timeout))
+        return self._pop_waiting("ZPOPMIN", convert=self._popped, wait=wait, timeout=timeout)
 
     def pop_max(self, *, wait: float = 0, timeout: float | None = None) -> tuple[K, float]:
         """Remove the last member, which no other caller gets. This needs a majority of replicas.
@@ -237,14 +300,23 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        return self._popped(self._run_waiting("ZPOPMAX", wait=wait, timeout=timeout))
+        return self._pop_waiting("ZPOPMAX", convert=self._popped, wait=wait, timeout=timeout)
 
-    def rank(self, member: Key, *, reverse: bool = False, timeout: float | None = None) -> int:
+    def rank(
+        self,
+        member: Key,
+        *,
+        reverse: bool = False,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> int:
         """Find a member's position. A large key is slow only at first.
 
         Args:
             member: The member.
             reverse: Count from the highest score.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -255,7 +327,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             KVError: The read failed.
         """
         name = "ZREVRANK" if reverse else "ZRANK"
-        if (rank := self._run(name, name_bytes(member), timeout=timeout)) is None:
+        if (rank := self._read(name, name_bytes(member), r=r, timeout=timeout)) is None:
             raise KeyError(member)
         return int(rank)
 
@@ -265,6 +337,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
         stop: int | None = None,
         *,
         reverse: bool = False,
+        r: int | None = None,
         timeout: float | None = None,
     ) -> list[tuple[K, float]]:
         """Read up to 100,000 members by position. `range(0, 10, reverse=True)` is the top ten.
@@ -273,6 +346,8 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             start: The first position, as in a slice.
             stop: The position after the last, as in a slice.
             reverse: Count from the highest score.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -282,7 +357,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             KVError: The read failed.
         """
         options = ("REV", "WITHSCORES") if reverse else ("WITHSCORES",)
-        found = self._run("ZRANGE", *inclusive(start, stop), *options, timeout=timeout)
+        found = self._read("ZRANGE", *inclusive(start, stop), *options, r=r, timeout=timeout)
         return [(self._codec.name(member), float(score)) for member, score in found]
 
     def between(
@@ -291,6 +366,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
         high: float = math.inf,
         *,
         reverse: bool = False,
+        r: int | None = None,
         timeout: float | None = None,
     ) -> Iterator[tuple[K, float]]:
         """Iterate over any number of members whose scores lie in a range, one page at a time.
@@ -299,6 +375,8 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             low: The lowest score, inclusive.
             high: The highest score, inclusive.
             reverse: Begin with the highest score.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for each page.
 
         Returns:
@@ -309,15 +387,17 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
         """
         pages = ScorePages(*_bounds(low, high), reverse=reverse)
         while not pages.is_complete:
-            page, count = self._page(pages.command, pages.count, timeout)
+            page, count = self._page(pages.command, pages.count, r, timeout)
             for member, score in pages.take(page, count):
                 yield self._codec.name(member), score
 
-    def contains(self, member: Key, *, timeout: float | None = None) -> bool:
+    def contains(self, member: Key, *, r: int | None = None, timeout: float | None = None) -> bool:
         """Check whether a member exists.
 
         Args:
             member: The member.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -326,16 +406,23 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
         Raises:
             KVError: The read failed.
         """
-        return self.get(member, timeout=timeout) is not None
+        return self.get(member, r=r, timeout=timeout) is not None
 
     def length(
-        self, low: float = -math.inf, high: float = math.inf, *, timeout: float | None = None
+        self,
+        low: float = -math.inf,
+        high: float = math.inf,
+        *,
+        r: int | None = None,
+        timeout: float | None = None,
     ) -> int:
         """Count the members, or those in a range of scores. A large key is slow only at first.
 
         Args:
             low: The lowest score, inclusive.
             high: The highest score, inclusive.
+            r: How many replicas must respond. With 1, the key can be read wherever it can be
+                changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -345,18 +432,18 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             KVError: The read failed.
         """
         if (low, high) == (-math.inf, math.inf):
-            return int(self._run("ZCARD", timeout=timeout))
-        return int(self._run("ZCOUNT", *_bounds(low, high), timeout=timeout))
+            return int(self._read("ZCARD", r=r, timeout=timeout))
+        return int(self._read("ZCOUNT", *_bounds(low, high), r=r, timeout=timeout))
 
-    def _items(self, timeout: float | None) -> Iterator[tuple[K, float]]:
-        return self.between(timeout=timeout)
+    def _items(self, r: int | None) -> Iterator[tuple[K, float]]:
+        return self.between(r=r)
 
-    def _names(self, timeout: float | None) -> Iterator[K]:
-        for member, _ in self.between(timeout=timeout):
+    def _names(self, r: int | None) -> Iterator[K]:
+        for member, _ in self.between(r=r):
             yield member
 
-    def _remove(self, name: Key) -> bool:
-        return bool(self._run("ZREM", name_bytes(name), timeout=None, exact=True))
+    def _remove(self, name: Key) -> None:
+        self._remove_existing("ZREM", name)
 
     def _popped(self, reply: list[Any] | None) -> tuple[K, float]:
         if not reply:

@@ -1,172 +1,198 @@
-"""Injects a round's fault between the methods of AsyncClient and their connection.
+"""The hook of AsyncClient during a block: gives each call its turn and its outcome.
 
-The interceptor replaces methods of the connection's class during a block, so it reaches clients
-that already exist, and costs nothing at other times. The client's own code builds the errors.
-
-A lease retries failed requests until its `wait` has passed, and a lock that was not released stays
-taken for its TTL. To wait for neither, the interceptor fails the methods of a lease as a whole.
+The client's own code builds the errors. A lease retries failed requests until its `wait` has
+passed, so its calls fail as a whole, and their requests are left alone.
 """
 
-# ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from kvclient._api.async_lease import AsyncLease
-from kvclient._base.key_names import Name
-from kvclient._calls import large_values, validation
+from kvclient._base.background import AsyncSignal, is_background
+from kvclient._calls import call_hook, validation
 from kvclient._calls.async_connection import AsyncConnection
-from kvclient._calls.async_connection_base import Work
-from kvclient._calls.batches import BatchPart
-from kvclient._routing.operation import Operation
-from kvclient._sessions.session import Session
-from kvclient.testing.call_faults import requests
-from kvclient.testing.call_faults.calls import current_site
-from kvclient.testing.call_faults.outcomes import SENT, Outcome, possible_outcomes
-from kvclient.testing.call_faults.patches import replace_method
+from kvclient._calls.call_hook import (
+    AsyncSend,
+    CallKind,
+    ClientCall,
+    LeaseCall,
+    OperationsCall,
+    WorkCall,
+)
+from kvclient.testing.call_faults import callers, requests
+from kvclient.testing.call_faults.activity import current_runner
+from kvclient.testing.call_faults.blocks import Block, StuckLock
+from kvclient.testing.call_faults.callers import Caller
+from kvclient.testing.call_faults.calls import Site, current_site, in_lease, is_in_lease
+from kvclient.testing.call_faults.outcomes import CRASHES, SENT, Outcome
+from kvclient.testing.call_faults.scheduler import Step
 from kvclient.testing.call_faults.script import Script
+
+_POLL_S = 60.0
 
 
 class AsyncInterceptor:
-    """Applies a script to every AsyncClient, until `patches` is closed."""
+    """Applies a script to every AsyncClient, until `patches` is closed.
 
-    def __init__(self, script: Script, patches: ExitStack) -> None:
-        self._script = script
-        replace = partial(replace_method, patches)
-        self._real_finish = replace(AsyncConnection, "finish", self._finish)
-        self._real_finish_parts = replace(AsyncConnection, "_finish_parts", self._finish_parts)
-        self._real_call = replace(AsyncConnection, "call", self._call)
-        self._real_acquire = replace(AsyncLease, "acquire", self._acquire)
-        self._real_renew = replace(AsyncLease, "renew", self._renew)
-        self._real_release = replace(AsyncLease, "release", self._release)
+    The interceptors of the two clients must share their `block`. Calls to other clusters pass on to
+    the hook that was installed before.
+    """
 
-    async def _decide(
-        self,
-        connection: AsyncConnection,
-        request: str,
-        keys: Sequence[Name],
-        outcomes: Sequence[Outcome],
-        timeout: float | None = None,
-    ) -> Outcome | None:
-        if (site := current_site(request)) is None or connection.is_closed:
-            return None
-        timeout_s = validation.timeout_seconds(timeout, connection.timeout_s)
-        cluster_id = await connection._run(requests.cluster_id, timeout_s)
-        if not self._script.covers(cluster_id):
-            return None
-        if outcome := self._script.decide(site, keys, outcomes):
-            self._script.credentials = connection._tls
-        return outcome
+    def __init__(self, script: Script, patches: ExitStack, block: Block | None = None) -> None:
+        self._script, self._block = script, block or Block(script, patches)
+        self._previous, call_hook.async_installed = call_hook.async_installed, self._intercept
+        patches.callback(self._uninstall)
 
-    # ---- gets and puts ----
+    def _uninstall(self) -> None:
+        # The threads and tasks of a crashed block can outlive it.
+        lasting = _refuse_dead_callers if self._block.is_dead else None
+        call_hook.async_installed = self._previous or lasting
 
-    async def _finish(
-        self,
-        connection: AsyncConnection,
-        operation: Operation,
-        timeout: float | None,
-        session: Session | None,
-        *,
-        as_stored: bool = False,
-    ) -> None:
-        (outcome,) = await self._decide_operations(connection, [operation], timeout)
-        if outcome in SENT:
-            await self._real_finish(connection, operation, timeout, session, as_stored=as_stored)
-        elif operation.value and not as_stored:
-            large_values.prepare(operation)
-        await self._fail(connection, operation, session, outcome)
+    async def _intercept(self, call: ClientCall, send: AsyncSend) -> Any:
+        site, caller = _require_alive(call), callers.current.get()
+        if site is None or is_in_lease.get():
+            return await send(call)
+        if not await self._covers(call):
+            return await (self._previous(call, send) if self._previous else send(call))
+        if caller.group is self._block:
+            return await self._send_in_turn(call, send, caller, site)
+        self._block.activity.ignore(current_runner())
+        outcome = self._decide(call, site)
+        return await self._send(call, send, None if outcome in CRASHES else outcome)
 
-    async def _finish_parts(
-        self,
-        connection: AsyncConnection,
-        parts: Iterable[BatchPart],
-        timeout: float | None,
-        session: Session | None,
-    ) -> AsyncIterator[BatchPart]:
-        parts = [*parts]
-        operations = [operation for part in parts for operation in part.operations]
-        decided = await self._decide_operations(connection, operations, timeout)
-        outcomes = dict(zip(operations, decided, strict=True))
-        for part in parts:
-            sent = BatchPart((), [each for each in part.operations if outcomes[each] in SENT])
-            async for _ in self._real_finish_parts(connection, [sent], timeout, session):
-                pass
-            for operation in part.operations:
-                await self._fail(connection, operation, session, outcomes[operation])
-            yield part
+    async def _covers(self, call: ClientCall) -> bool:
+        connection: AsyncConnection = call.connection
+        if connection.is_closed:
+            return False
+        timeout_s = validation.timeout_seconds(call.timeout, connection.timeout_s)
+        return self._script.covers(await connection._run(requests.cluster_id, timeout_s))
 
-    async def _decide_operations(
-        self, connection: AsyncConnection, operations: Sequence[Operation], timeout: float | None
-    ) -> Sequence[Outcome | None]:
-        if not operations:
-            return []
-        is_write, keys = operations[0].kind.is_write, [each.key for each in operations]
-        possible = possible_outcomes(is_write=is_write, is_batch=len(keys) > 1)
-        request = "write" if is_write else "read"
-        outcome = await self._decide(connection, request, keys, possible, timeout)
-        return [None] * len(keys) if outcome is None else outcome.of_items(len(keys))
+    def _decide(self, call: ClientCall, site: Site) -> Outcome | None:
+        outcomes = requests.outcomes_of(call)
+        if outcomes and (outcome := self._script.decide(site, call.keys, outcomes)):
+            self._script.credentials = call.connection._tls
+            return outcome
+        return None
 
-    async def _fail(
-        self,
-        connection: AsyncConnection,
-        operation: Operation,
-        session: Session | None,
-        outcome: Outcome | None,
-    ) -> None:
-        if outcome is not None and operation.error is None:
-            fail = partial(requests.fail_operation, operation, session, outcome, self._script)
-            await connection._run(fail, connection.timeout_s)
-
-    # ---- commands, scans, the change feed and administration ----
-
-    async def _call(
-        self, connection: AsyncConnection, work: Work[Any], timeout: float | None, **options: Any
+    async def _send_in_turn(
+        self, call: ClientCall, send: AsyncSend, caller: Caller, site: Site
     ) -> Any:
-        request, keys, possible = requests.describe(work)
-        if outcome := await self._decide(connection, request, keys, possible, timeout):
-            work = requests.failing(work, outcome, self._script)
-        return await self._real_call(connection, work, timeout, **options)
+        if (scheduler := self._block.scheduler) is None:
+            return await self._send_or_crash(call, send, caller, site)
+        turn = AsyncSignal()
+        step = Step(caller, call, site, turn.set, partial(self._block.is_locked_out, call))
+        scheduler.arrive(step)
+        try:
+            while not await turn.wait(_POLL_S):
+                pass
+            return await self._send_or_crash(call, send, caller, site)
+        finally:
+            scheduler.leave(step)
 
-    # ---- leases ----
+    async def _send_or_crash(
+        self, call: ClientCall, send: AsyncSend, caller: Caller, site: Site
+    ) -> Any:
+        block = self._block
+        with block.sending():
+            block.require_alive(call, caller, site)
+            if isinstance(call, LeaseCall):
+                block.leases.append(call.lease)
+            outcome = self._decide(call, site)
+            try:
+                if outcome not in CRASHES:
+                    return await self._send(call, send, outcome)
+                if outcome is Outcome.CRASH_AFTER:
+                    await self._send(call, send, None)
+                elif outcome is Outcome.CRASH_MIDWAY and isinstance(call, OperationsCall):
+                    await send(replace(call, operations=call.operations[:-1]))
+            finally:
+                if outcome in CRASHES:
+                    block.crash()
+                block.require_alive(call, caller, site)
 
-    async def _acquire(self, lease: AsyncLease) -> AsyncLease:
-        outcome = await self._decide_lease(lease, "lock", Outcome.REFUSED, Outcome.NEVER_APPLIED)
-        if outcome and outcome is not Outcome.LEASE_LOST:
-            lease._is_used = True
-            raise requests.error_of(outcome, is_write=True)
-        await self._real_acquire(lease)
-        if outcome:
-            await self._expire(lease)
-        return lease
+    async def _send(self, call: ClientCall, send: AsyncSend, outcome: Outcome | None) -> Any:
+        script = self._script
+        if isinstance(call, LeaseCall):
+            with in_lease():
+                return await _send_lease_call(self._block, call, send, outcome)
+        if isinstance(call, WorkCall):
+            requests.end_late_attempts(call.work, script)
+        if outcome is None:
+            return await send(call)
+        if isinstance(call, WorkCall):
+            return await send(replace(call, work=requests.failing(call.work, outcome, script)))
+        assert isinstance(call, OperationsCall)
+        outcomes = [*zip(call.operations, outcome.of_items(len(call.operations)), strict=True)]
+        if sent := [operation for operation, each in outcomes if each in SENT]:
+            await send(replace(call, operations=sent))
+        for operation, each in outcomes:
+            if each is not None and operation.error is None:
+                fail = partial(requests.fail_operation, operation, call.session, each, script)
+                await call.connection._run(fail, call.connection.timeout_s)
+        return None
 
-    async def _renew(self, lease: AsyncLease) -> None:
-        outcome = await self._decide_lease(lease, "renew", Outcome.REFUSED, Outcome.NEVER_APPLIED)
-        if outcome is Outcome.LEASE_LOST:
-            await self._expire(lease)
-        elif outcome:
-            raise requests.error_of(outcome, is_write=True)
-        await self._real_renew(lease)
 
-    async def _release(self, lease: AsyncLease) -> None:
-        outcome = None
-        if lease.remaining:
-            outcome = await self._decide_lease(lease, "release", Outcome.APPLIED)
-        if outcome is Outcome.LEASE_LOST:
-            await self._expire(lease)
-        await self._real_release(lease)
-        if outcome is Outcome.APPLIED:
-            raise requests.error_of(outcome, is_write=True)
+def _require_alive(call: ClientCall) -> Site | None:
+    """Return the site of the application's call, or raise `Crash` if its block has crashed."""
+    caller = callers.current.get()
+    site = None if is_background.get() else current_site(call.kind.value, call.name)
+    if site is not None and isinstance(caller.group, Block):
+        caller.group.require_alive(call, caller, site)
+    return site
 
-    async def _decide_lease(
-        self, lease: AsyncLease, request: str, *outcomes: Outcome
-    ) -> Outcome | None:
-        possible = [*outcomes, Outcome.LEASE_LOST]
-        return await self._decide(lease._connection, request, [lease._name], possible)
 
-    async def _expire(self, lease: AsyncLease) -> None:
-        """Free a lock as if its holder had been paused for longer than the TTL."""
+async def _refuse_dead_callers(call: ClientCall, send: AsyncSend) -> Any:
+    if callers.current.get().is_dead:
+        _require_alive(call)
+    return await send(call)
+
+
+# ---- leases ----
+
+
+async def _send_lease_call(
+    block: Block, call: LeaseCall, send: AsyncSend, outcome: Outcome | None
+) -> None:
+    lease: AsyncLease = call.lease
+    if outcome is Outcome.NOT_RELEASED:
+        block.stuck = StuckLock(lease._keyspace, lease._name, lease._owner, lease.remaining)
+        lease._is_held = False
+        if lease._renewer is not None:
+            await lease._renewer.stop()
+    if outcome in (Outcome.REFUSED, Outcome.NEVER_APPLIED, Outcome.NOT_RELEASED):
+        raise requests.error_of(outcome, is_write=True)
+    if call.kind is CallKind.LOCK:
+        await _skip_wait(block, lease)
+        await send(call)
+    if outcome is Outcome.LEASE_LOST:  # As if the holder had been paused for longer than the TTL.
         lease._is_lost = True
         await lease._withdraw()
+    if call.kind is not CallKind.LOCK:
+        await send(call)
+    if outcome is Outcome.APPLIED:
+        raise requests.error_of(outcome, is_write=True)
+
+
+async def _skip_wait(block: Block, lease: AsyncLease) -> None:
+    stuck = block.stuck
+    if stuck is None or (stuck.keyspace, stuck.name) != (lease._keyspace, lease._name):
+        return
+    if stuck.expires_within(lease._wait_s):
+        block.stuck = None
+        await async_expire(stuck, lease._connection)
+    else:
+        lease._wait_s = 0
+
+
+async def async_expire(stuck: StuckLock, connection: AsyncConnection) -> None:
+    """Free a lock whose release has failed."""
+    lease = AsyncLease(
+        connection, stuck.keyspace, stuck.name, None, ttl=1, wait=0, renew=False, timeout=None
+    )
+    lease._owner = stuck.owner
+    await lease._read()
+    await lease._withdraw()

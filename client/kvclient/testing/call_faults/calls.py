@@ -6,27 +6,34 @@ because threads interleave differently in each round.
 
 from __future__ import annotations
 
-import inspect
-import sys
-from asyncio import BaseEventLoop
-from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from collections.abc import Hashable, Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from itertools import takewhile
-from pathlib import Path
-from traceback import walk_stack
-from types import FrameType
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from kvclient._base.key_names import Name
-from kvclient.testing.call_faults.patches import replace_method
+from kvclient.testing.call_faults import callers, stacks
+from kvclient.testing.call_faults.callers import track_scheduling as track_scheduling
+from kvclient.testing.call_faults.stacks import Line
 
 _KEYS_SHOWN = 3
-_LEASES = ("kvclient._api.lease", "kvclient._api.async_lease")
-_BLOCK_METHODS = ("__enter__", "__exit__", "__aenter__", "__aexit__")
-_scheduled_at: ContextVar[tuple[str, int] | None] = ContextVar("scheduled_at", default=None)
+_PUBLIC = ("kvclient._api.", "kvclient._admin.", "kvclient.django")
+"""The modules that have the public methods."""
+
+is_in_lease: ContextVar[bool] = ContextVar("is_in_lease", default=False)
+"""Whether a request is part of a call that takes, renews or releases a lock."""
+
+
+@contextmanager
+def in_lease() -> Iterator[None]:
+    """Set `is_in_lease`."""
+    token = is_in_lease.set(True)
+    try:
+        yield
+    finally:
+        is_in_lease.reset(token)
 
 
 class Site(NamedTuple):
@@ -36,6 +43,14 @@ class Site(NamedTuple):
     line: int
     method: str
     request: str
+    is_outside: bool = False
+    """Whether the calling thread or task was not started in a block."""
+
+    def describe(self, keys: Sequence[Name]) -> str:
+        """Return the method with its keys, and the line."""
+        keys = [*dict.fromkeys(keys)]
+        shown = [*map(_shown, keys[:_KEYS_SHOWN]), *["..."] * (len(keys) > _KEYS_SHOWN)]
+        return f"{self.method}({', '.join(shown)}) at {Line(self.file, self.line)}"
 
 
 @dataclass(frozen=True, order=True)
@@ -48,12 +63,8 @@ class Call:
     keys: Sequence[Name] = field(compare=False)
 
     def __str__(self) -> str:
-        file, line, method, request = self.site
-        keys = [*map(_shown, self.keys[:_KEYS_SHOWN]), *["..."] * (len(self.keys) > _KEYS_SHOWN)]
-        path, here = Path(file), Path.cwd()
-        place = path.relative_to(here) if path.is_relative_to(here) else path
-        which = f" ({request} {self.repetition} of that line)" * (self.repetition > 1)
-        return f"{method}({', '.join(keys)}) at {place}:{line}{which}"
+        which = f" ({self.site.request} {self.repetition} of that line)" * (self.repetition > 1)
+        return self.site.describe(self.keys) + which
 
 
 def _shown(key: Name) -> str:
@@ -62,74 +73,26 @@ def _shown(key: Name) -> str:
     return f"{_shown(key.key)} in {_shown(key.collection)}"
 
 
-def current_site(request: str) -> Site | None:
-    """Return the site of the running call, or None if the application did not ask for it."""
-    stack = _stack()[1:]  # A frame that refers to itself would keep its callers' objects alive.
-    client = [*takewhile(lambda frame: _package(frame) == "kvclient", stack)]
-    if any(map(_is_internal, client)):
+def current_site(request: str, name: str = "") -> Site | None:
+    """Return the site of the running call, or None if the kit itself has made it.
+
+    `request` and `name` are the kind and the name that the hook has received. The public method
+    that the application has called, if there is one, replaces that name.
+    """
+    frames, caller = stacks.outer_frames(), callers.current.get()
+    client = [*takewhile(stacks.is_client, frames)]
+    if any(stacks.module_of(frame).startswith("kvclient.testing.") for frame in client):
         return None
-    callers = stack[len(client) :] or client[-1:]
-    is_scheduled = _package(callers[0]) in ("asyncio", "concurrent")
-    file, line = (is_scheduled and _scheduled_at.get()) or _application_line(callers)
-    names = (frame.f_code.co_name for frame in reversed(client) if not _is_kit(frame))
-    method = next((name for name in names if name[0].isalpha() and name != "page"), request)
-    return Site(file, line, method, request)
+    outer = frames[len(client) :] or client[-1:]
+    # `gather(db.get(key))` and `submit(db.get, key)` leave their line on no stack.
+    is_scheduled = stacks.package_of(outer[0]) in ("asyncio", "concurrent", "threading")
+    line = (is_scheduled and caller.started_at) or stacks.application_line(outer)
+    public = (frame for frame in reversed(client) if stacks.module_of(frame).startswith(_PUBLIC))
+    names = (frame.f_code.co_name for frame in public)
+    method = next((each for each in names if each[0].isalpha()), name or request)
+    return Site(*line, method, request, caller.group is None)
 
 
-def track_scheduling(patches: ExitStack) -> None:
-    """Note the line that starts each task or job, which `gather(db.get(k))` leaves on no stack."""
-
-    def create_task(*arguments: Any, **options: Any) -> Any:
-        return _run_from(_application_line(_stack()), real_create_task, *arguments, **options)
-
-    def submit(pool: ThreadPoolExecutor, /, *arguments: Any, **options: Any) -> Any:
-        return real_submit(pool, _run_from, _application_line(_stack()), *arguments, **options)
-
-    real_create_task = replace_method(patches, BaseEventLoop, "create_task", create_task)
-    real_submit = replace_method(patches, ThreadPoolExecutor, "submit", submit)
-
-
-def _run_from(
-    line: tuple[str, int], function: Callable[..., Any], /, *arguments: Any, **options: Any
-) -> Any:
-    token = _scheduled_at.set(line)
-    try:
-        return function(*arguments, **options)
-    finally:
-        _scheduled_at.reset(token)
-
-
-def _stack() -> list[FrameType]:
-    return [frame for frame, _ in walk_stack(inspect.currentframe())][1:]
-
-
-def _application_line(frames: Sequence[FrameType]) -> tuple[str, int]:
-    frame = next(filter(_is_application, frames), frames[0])
-    return frame.f_code.co_filename, frame.f_lineno
-
-
-def _module(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__"))
-
-
-def _package(frame: FrameType) -> str:
-    return _module(frame).partition(".")[0]
-
-
-def _is_kit(frame: FrameType) -> bool:
-    return _module(frame).startswith("kvclient.testing.")
-
-
-def _is_internal(frame: FrameType) -> bool:
-    """Return whether a frame belongs to `Cluster`, background work or a lease's protocol."""
-    if frame.f_code.co_qualname.endswith("Repeater._run"):
-        return True
-    if _module(frame) in _LEASES:
-        return frame.f_code.co_name not in _BLOCK_METHODS
-    return _is_kit(frame) and not _module(frame).startswith(str(__package__))
-
-
-def _is_application(frame: FrameType) -> bool:
-    is_installed = {"site-packages", "dist-packages"} & {*Path(frame.f_code.co_filename).parts}
-    package = _package(frame)
-    return not (is_installed or package == "kvclient" or package in sys.stdlib_module_names)
+def current_stack() -> Hashable:
+    """Return a value that is the same for two calls only if a loop has made both."""
+    return tuple((frame.f_code, frame.f_lasti) for frame in stacks.outer_frames())

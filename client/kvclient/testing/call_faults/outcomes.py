@@ -17,11 +17,15 @@ class Outcome(StrEnum):
     LAST_NEVER_APPLIED = "partly failed: the last item is uncertain and never applied"
     INTERRUPTED = "partly failed: the scan is refused after one item"
     LEASE_LOST = "the lease is lost"
+    NOT_RELEASED = "refused, and the lock stays taken"
+    CRASH_BEFORE = "the process crashes before this write"
+    CRASH_MIDWAY = "the process crashes before the last item of this batch"
+    CRASH_AFTER = "the process crashes after this write"
 
     @property
     def message(self) -> str:
         """The message of the error. Like a real one, it does not reveal an uncertain outcome."""
-        what = "the request was refused" if self is Outcome.REFUSED else "no response arrived"
+        what = "the request was refused" if self in REFUSALS else "no response arrived"
         return f"{what} (injected by each_fault)"
 
     def of_items(self, count: int) -> list[Outcome | None]:
@@ -36,6 +40,8 @@ class Outcome(StrEnum):
 
 SENT = (None, Outcome.APPLIED)
 """The outcomes of the items that reach the nodes during their call."""
+REFUSALS = (Outcome.REFUSED, Outcome.NOT_RELEASED)
+CRASHES = (Outcome.CRASH_BEFORE, Outcome.CRASH_MIDWAY, Outcome.CRASH_AFTER)
 
 
 def possible_outcomes(*, is_write: bool, is_batch: bool = False) -> list[Outcome]:

@@ -15,28 +15,50 @@ from functools import partial
 from typing import Any
 
 from kvclient._calls.async_connection_base import Work
-from kvclient._calls.commands import Pipeline, request_of
+from kvclient._calls.call_hook import CallKind, ClientCall, LeaseCall, OperationsCall, WorkCall
 from kvclient._calls.connection import Connection
+from kvclient._calls.field_increments import FieldIncrement
+from kvclient._calls.pipeline import Pipeline
 from kvclient._calls.read_ahead import fetch_page
-from kvclient._routing.kinds import INCREMENT
+from kvclient._routing.increments import Increment
 from kvclient._routing.operation import Operation
 from kvclient._routing.retry import Code, Refusal, error_at_deadline
 from kvclient._sessions.session import Session
 from kvclient._transport.cluster_connection import ClusterConnection
 from kvclient.errors import KVError, Timeout, Unavailable, Uncertain
-from kvclient.testing.call_faults.calls import current_site
-from kvclient.testing.call_faults.outcomes import SENT, Outcome, possible_outcomes
+from kvclient.testing.call_faults.outcomes import REFUSALS, SENT, Outcome, possible_outcomes
 from kvclient.testing.call_faults.script import Script
 from kvclient.testing.files import KitError
 from kvproto import kv_pb2 as pb
-
-_CHANGES = ("create_", "alter_", "drop_", "remove_")
-"""The prefixes of the methods that change a keyspace or a user."""
+from kvproto.policy.command_retries import POPS
 
 
 async def cluster_id(cluster: ClusterConnection, _timeout_s: float) -> object:
     """Return the id of a connection's cluster."""
     return cluster.topology.cluster_id
+
+
+def outcomes_of(call: ClientCall) -> list[Outcome]:
+    """Return the ways in which a call can fail, and the crashes that can precede its end."""
+    is_batch = False
+    match call:
+        case OperationsCall():
+            is_batch = len(call.operations) > 1
+            outcomes = possible_outcomes(is_write=call.kind is CallKind.WRITE, is_batch=is_batch)
+        case LeaseCall(kind=CallKind.RELEASE):
+            if not call.lease.remaining:
+                return []
+            outcomes = [Outcome.APPLIED, Outcome.LEASE_LOST, Outcome.NOT_RELEASED]
+        case LeaseCall():
+            outcomes = [Outcome.REFUSED, Outcome.NEVER_APPLIED, Outcome.LEASE_LOST]
+        case WorkCall(kind=CallKind.CHANGE):
+            outcomes = [Outcome.REFUSED, Outcome.APPLIED, Outcome.NEVER_APPLIED]
+        case _:
+            assert isinstance(call, WorkCall)
+            *_, outcomes = describe(call.work)
+    if call.kind in (CallKind.READ, CallKind.SCAN, CallKind.QUERY):
+        return outcomes
+    return [*outcomes, Outcome.CRASH_BEFORE, *[Outcome.CRASH_MIDWAY] * is_batch]
 
 
 def describe(work: object) -> tuple[str, list[bytes], list[Outcome]]:
@@ -47,13 +69,14 @@ def describe(work: object) -> tuple[str, list[bytes], list[Outcome]]:
         is_batch = len(commands) > 1 and all(each[0].upper() != b"MULTI" for each in commands)
         keys = [*dict.fromkeys(key for each in commands for key in each[1:2])]
         outcomes = possible_outcomes(is_write=is_write, is_batch=is_batch)
+        if pipeline.call_id and any(each[0].upper() in POPS for each in commands):
+            # An item that its caller has not received is offered again.
+            outcomes = [Outcome.REFUSED, Outcome.NEVER_APPLIED]
         return "write" if is_write else "read", keys, outcomes
     if (page := _page_request(work)) is not None:
         outcomes = possible_outcomes(is_write=False)
         outcomes += [Outcome.INTERRUPTED] * (page.what != pb.LIST_COUNT)
         return "scan", [page.collection or page.prefix], outcomes
-    if (site := current_site("request")) is not None and site.method.startswith(_CHANGES):
-        return "change", [], [Outcome.REFUSED, Outcome.APPLIED, Outcome.NEVER_APPLIED]
     return "request", [], [Outcome.REFUSED]
 
 
@@ -81,7 +104,7 @@ async def _lose_response(work: Work[Any], cluster: ClusterConnection, timeout_s:
 def error_of(outcome: Outcome, *, is_write: bool) -> KVError:
     """Return the error of a request that has an outcome."""
     unanswered = Uncertain if is_write else Timeout
-    return (Unavailable if outcome is Outcome.REFUSED else unanswered)(outcome.message)
+    return (Unavailable if outcome in REFUSALS else unanswered)(outcome.message)
 
 
 async def fail_operation(
@@ -93,14 +116,16 @@ async def fail_operation(
     _timeout_s: float,
 ) -> None:
     """Finish an operation with the error that it would have at its deadline."""
-    if outcome not in SENT and operation.kind is not INCREMENT:
+    engine, write = cluster.engine, operation
+    if outcome not in SENT:
         operation.session = session
-        now = asyncio.get_running_loop().time()
-        cluster.engine.preparer.prepare(operation, cluster.engine.session, now)
+        engine.preparer.prepare(operation, engine.session, asyncio.get_running_loop().time())
+        if isinstance(operation, Increment):
+            write = engine.increments.set_aside(operation, operation.timestamp)
     if outcome is Outcome.APPLIED_LATE:
-        late = copy(operation)
+        late = copy(write)
         late.tries = 1
-        if late.timestamp and late.kind.may_restamp:
+        if late.kind.may_restamp:
             late.kind = replace(late.kind, may_restamp=False)
         script.late_writes.append(late)
     is_refused = outcome is Outcome.REFUSED
@@ -120,10 +145,11 @@ async def _fail_pipeline(
     outcomes = outcome.of_items(len(pipeline.is_read))
     replies: dict[int, Any] = {}
     if sent := [place for place, each in enumerate(outcomes) if each in SENT]:
-        results = await _selected(pipeline, sent).run(cluster, timeout_s)
+        selected = pipeline if len(sent) == len(outcomes) else _selected(pipeline, sent)
+        results = await selected.run(cluster, timeout_s)
         replies = dict(zip(sent, results, strict=True))
     if outcome is Outcome.APPLIED_LATE:
-        script.late_writes.append(_selected(pipeline, range(len(outcomes))))
+        script.late_writes.append(pipeline)
     results = [
         replies[place] if each is None else error_of(each, is_write=not pipeline.is_read[place])
         for place, each in enumerate(outcomes)
@@ -132,8 +158,28 @@ async def _fail_pipeline(
 
 
 def _selected(pipeline: Pipeline, places: Sequence[int]) -> Pipeline:
-    commands = [pipeline.request.commands[place].arguments for place in places]
-    return Pipeline(request_of(pipeline.request.keyspace, commands), repeat_writes=False)
+    request = deepcopy(pipeline.request)
+    del request.commands[:]
+    request.commands.extend(pipeline.request.commands[place] for place in places)
+    selected = Pipeline(request, repeat_writes=True)
+    selected.call_id = selected.call_id and pipeline.call_id
+    return selected
+
+
+def end_late_attempts(work: object, script: Script) -> None:
+    """Drop the held-back attempts that a command follows, because they have ended by then."""
+    if not isinstance(later := getattr(work, "__self__", None), Pipeline):
+        return
+
+    def has_ended(late: Operation | Pipeline) -> bool:
+        if not isinstance(late, Pipeline) or not late.can_resume:
+            return False
+        if isinstance(late, FieldIncrement):  # A total can reach the other replicas at any time.
+            return late is later
+        is_same_keyspace = late.request.keyspace == later.request.keyspace
+        return is_same_keyspace and not {*late.written_keys}.isdisjoint(later.written_keys)
+
+    script.drop_late_writes(has_ended)
 
 
 def deliver(write: Operation | Pipeline, connection: Connection) -> None:
@@ -143,7 +189,7 @@ def deliver(write: Operation | Pipeline, connection: Connection) -> None:
         KitError: The cluster is not available.
     """
     if isinstance(write, Pipeline):
-        results = connection.call(write.run, None)
+        results = connection.run_pipeline(write, None)
     else:
         connection.finish(write, None, None, as_stored=True)
         results = [write.error]

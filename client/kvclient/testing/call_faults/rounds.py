@@ -6,18 +6,25 @@ import asyncio
 import warnings
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import ExitStack
-from typing import Self
+from typing import Any, Self
 
 from kvclient._api.client import Client
+from kvclient.testing.call_faults import plans
 from kvclient.testing.call_faults.async_interceptor import AsyncInterceptor
-from kvclient.testing.call_faults.calls import track_scheduling
-from kvclient.testing.call_faults.interceptor import Interceptor
+from kvclient.testing.call_faults.blocks import Block
+from kvclient.testing.call_faults.interceptor import Interceptor, expire
+from kvclient.testing.call_faults.outcomes import CRASHES
 from kvclient.testing.call_faults.reports import running_round
 from kvclient.testing.call_faults.requests import deliver
-from kvclient.testing.call_faults.script import Failure, Script
+from kvclient.testing.call_faults.scheduler import Scheduler
+from kvclient.testing.call_faults.script import Script
 from kvclient.testing.files import KitError
 
 _MISSES_SHOWN = 5
+_EMPTIED = (
+    "Each round begins with empty keyspaces. If the test or a fixture stores data before the loop, "
+    "store it inside the loop instead."
+)
 
 
 class Fault:
@@ -33,57 +40,93 @@ class Fault:
         self.number = number
         self._script = script
         self._connect = connect
-        self._patches: ExitStack | None = None
+        self._scheduler: Scheduler | None = None
+        self._keeps_locks = False
+        self._running: tuple[Block, ExitStack] | None = None
 
     @property
     def outcome(self) -> str | None:
-        """How the call fails, such as "refused". It is None in the first round."""
-        return None if self._script.planned is None else self._script.planned.outcome.value
+        """How the call fails, such as "refused" or "crashed". It is None in the first round."""
+        if (planned := self._script.planned) is None:
+            return "held back" if self.number else None
+        return "crashed" if planned.outcome in CRASHES else planned.outcome.value
 
     def __str__(self) -> str:
-        planned = self._script.planned
-        return "no fault" if planned is None else f"{planned.call}: {planned.outcome}"
+        if (planned := self._script.planned) is not None:
+            return f"{planned.call}: {planned.outcome}"
+        if self._scheduler is None or not self.number:
+            return "no fault"
+        if (held := self._scheduler.held) is None:
+            return "the callers run in another order"
+        return f"{held.site.describe(held.call.keys)}: held back while the other callers run"
 
     def __repr__(self) -> str:
         return f"<Fault {self.number}: {self}>"
 
     def __enter__(self) -> Self:
-        if self._patches is not None:
+        if self._running is not None:
             raise KitError("`with fault:` cannot be nested: one block covers all threads and tasks")
-        self._patches = ExitStack()
-        track_scheduling(self._patches)
-        Interceptor(self._script, self._patches)
-        AsyncInterceptor(self._script, self._patches)
+        block = Block(self._script, patches := ExitStack(), self._scheduler)
+        Interceptor(self._script, patches, block)
+        AsyncInterceptor(self._script, patches, block)
+        self._running = block, patches
         return self
 
-    def __exit__(self, *_: object) -> None:
-        assert self._patches is not None
-        self._patches.close()
-        self._patches = None
-        if writes := self._script.late_writes:
-            with self._connect(session=False, tls=self._script.credentials) as db:
-                while writes:
-                    deliver(writes.pop(0), db._connection)
+    def __exit__(self, *_: Any) -> bool:
+        block, is_crash = self._end(*_)
+        self._complete(block)
+        return is_crash
 
     async def __aenter__(self) -> Self:
         return self.__enter__()
 
-    async def __aexit__(self, *_: object) -> None:
-        await asyncio.to_thread(self.__exit__)
+    async def __aexit__(self, *_: Any) -> bool:
+        block, is_crash = self._end(*_)
+        await asyncio.to_thread(self._complete, block)
+        return is_crash
+
+    def _end(self, *exception: Any) -> tuple[Block, bool]:
+        """Return the block, and whether a crash explains the error that leaves it."""
+        assert self._running is not None
+        (block, patches), self._running = self._running, None
+        return block, bool(patches.__exit__(*exception or (None, None, None)))
+
+    def _complete(self, block: Block) -> None:
+        """Let everything happen that the round has put off until the end of its block."""
+        if block.is_dead:
+            block.wait_for_calls()
+        stuck, writes = None if self._keeps_locks else block.stuck, self._script.late_writes
+        if stuck or writes:
+            with self._connect(session=False, tls=self._script.credentials) as db:
+                while writes:
+                    deliver(writes.pop(0), db._connection)
+                if stuck:
+                    expire(stuck, db._connection)
 
     def _report(self) -> str:
+        order = self._scheduler.describe() if self._scheduler else []
         if not self.number:
-            return "each_fault stopped in its first round, which has no fault."
-        if not self._script.has_fired:
-            return (
+            lines = ["each_fault stopped in its first round, which has no fault.", *order, _EMPTIED]
+        elif self._script.planned and not self._script.has_fired:
+            early = (
                 f"each_fault stopped before it injected fault {self.number}, so state from an "
                 f"earlier round may be the cause. The fault was: {self}"
             )
-        return f"Injected fault: {self}\nRun it alone with each_fault(only={self.number})."
+            lines = [early, _EMPTIED]
+        else:
+            options = "crashes=True, " * self._keeps_locks + "races=True, " * bool(self._scheduler)
+            again = f"Run it alone with each_fault({options}only={self.number})."
+            lines = [f"Injected fault: {self}", *order, again]
+        return "\n".join(lines)
 
 
 def each_round(
-    connect: Callable[..., Client], empty: Callable[[], None], only: int | None
+    connect: Callable[..., Client],
+    empty: Callable[[], None],
+    only: int | None,
+    *,
+    crashes: bool = False,
+    races: bool = False,
 ) -> Iterator[Fault]:
     """Yield a round that records the calls, and then a round for each of their failures.
 
@@ -91,49 +134,57 @@ def each_round(
         connect: Returns a client of the cluster.
         empty: Removes all keys from the cluster.
         only: The number of the only fault to inject, or None for all.
+        crashes: Whether to add rounds that end the block at a write.
+        races: Whether to schedule the calls, and to add rounds that hold one of them back.
     """
 
-    def run(fault: Fault) -> Iterator[Fault]:
+    def run(number: int, script: Script, scheduler: Scheduler | None) -> Iterator[Fault]:
+        fault = Fault(number, script, connect)
+        fault._scheduler, fault._keeps_locks = scheduler, crashes
         empty()
         with running_round(fault._report):
             yield fault
 
     with connect(session=False) as db:
         cluster_id = db.topology.cluster_id
-    yield from run(Fault(0, first := Script(cluster_id, None), connect))
-    missed = []
-    for number, failure in _plan(first.possible, only):
-        script = Script(cluster_id, failure)
-        yield from run(fault := Fault(number, script, connect))
-        if not script.has_fired:
-            missed.append((fault, failure.call.site in script.repetitions))
+    first, first_order = Script(cluster_id, None), Scheduler(None) if races else None
+    yield from run(0, first, first_order)
+    failures = plans.failures(first, crashes=crashes, races=races)
+    holds = plans.Holds(first_order, len(failures) + 1)
+    if only is not None and not 1 <= only <= len(failures):
+        if (hold := holds.get(only)) is None:
+            raise KitError(f"there is no fault {only}: this block has faults 1 to {len(failures)}")
+        yield from run(only, Script(cluster_id, None), scheduler := Scheduler(hold))
+        if not scheduler.has_reached_hold:
+            raise KitError(f"there is no fault {only}: the callers make too few calls")
+        return
+    rarer: list[str] = []
+    absent: list[str] = []
+    for number, failure in enumerate(failures, 1):
+        if only not in (None, number):
+            continue
+        script, site = Script(cluster_id, failure), failure.call.site
+        yield from run(number, script, Scheduler(None) if races else None)
+        # A thread from before the block, such as a heartbeat, calls at times of its own.
+        if not (script.has_fired or site.is_outside):
+            missed = rarer if site in script.repetitions else absent
+            missed.append(f"  {number}: {failure.call}: {failure.outcome}")
+    if only is None:
+        for number, scheduler in holds.schedulers():
+            yield from run(number, Script(cluster_id, None), scheduler)
     # Retries after conflicts vary between runs, so fewer calls from a line must not fail a test.
-    if rarer := [fault for fault, is_reached in missed if is_reached]:
+    if rarer:
         warnings.warn(_misses(rarer, "made the call less often"), RuntimeWarning, stacklevel=2)
-    if absent := [fault for fault, is_reached in missed if not is_reached]:
+    if absent:
         raise KitError(_misses(absent, "did not make the call"))
 
 
-def _plan(possible: Sequence[Failure], only: int | None) -> list[tuple[int, Failure]]:
-    """Number the failures in the order of the source, which does not depend on any race."""
-    if not possible:
-        raise KitError(
-            "each_fault found no call to fail: inside `with fault:`, no kvclient of this process "
-            "called this cluster. Subprocesses and Redis clients need network faults instead"
-        )
-    if only is not None and not 1 <= only <= len(possible):
-        raise KitError(f"there is no fault {only}: this block has faults 1 to {len(possible)}")
-    numbered = enumerate(sorted(possible, key=lambda failure: failure.call), 1)
-    return [(number, failure) for number, failure in numbered if only in (None, number)]
-
-
-def _misses(faults: Sequence[Fault], cause: str) -> str:
-    lines = [f"  {fault.number}: {fault}" for fault in faults[:_MISSES_SHOWN]]
+def _misses(faults: Sequence[str], cause: str) -> str:
     heading = (
         f"{len(faults)} of the faults never fired, because their rounds {cause}. If the "
         "application keeps state, such as a cache, clear that state in each round."
     )
-    return "\n".join([heading, *lines])
+    return "\n".join([heading, *faults[:_MISSES_SHOWN]])
 
 
 class AsyncRounds(AsyncIterator[Fault]):

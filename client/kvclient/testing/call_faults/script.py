@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 import threading
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from kvclient._base.key_names import Name
-from kvclient._calls.commands import Pipeline
+from kvclient._calls.pipeline import Pipeline
 from kvclient._routing.operation import Operation
+from kvclient.testing.call_faults import callers
 from kvclient.testing.call_faults.calls import Call, Site
 from kvclient.testing.call_faults.outcomes import Outcome
 from kvproto.transport.tls import TLS
@@ -30,6 +31,7 @@ class Script:
         planned: The failure to inject. After the injection, its call has this round's keys.
         has_fired: Whether the failure has been injected.
         possible: All failures that the calls so far could have had.
+        last_writes: The latest write of each caller.
         repetitions: The number of requests from each site.
         late_writes: The writes to deliver at the end of the block.
         credentials: Those of the client whose call has failed. Its late writes have its rights.
@@ -39,6 +41,7 @@ class Script:
         self.planned = planned
         self.has_fired = False
         self.possible: list[Failure] = []
+        self.last_writes: dict[callers.Caller, Call] = {}
         self.repetitions = Counter[Site]()
         self.late_writes: list[Operation | Pipeline] = []
         self.credentials: TLS | None = None
@@ -50,6 +53,11 @@ class Script:
         """Return whether this process's calls to a cluster belong to the round."""
         return self._scope == (cluster_id, os.getpid())
 
+    def drop_late_writes(self, has_ended: Callable[[Operation | Pipeline], bool]) -> None:
+        """Forget the late writes that can no longer have an effect."""
+        with self._lock:
+            self.late_writes[:] = [each for each in self.late_writes if not has_ended(each)]
+
     def decide(
         self, site: Site, keys: Sequence[Name], outcomes: Sequence[Outcome]
     ) -> Outcome | None:
@@ -58,6 +66,8 @@ class Script:
             self.repetitions[site] += 1
             call = Call(site, self.repetitions[site], keys)
             self.possible += [Failure(call, outcome) for outcome in outcomes]
+            if Outcome.CRASH_BEFORE in outcomes:
+                self.last_writes[callers.current.get()] = call
             if site == self._interrupted_scan:
                 self._interrupted_scan = None
                 return Outcome.REFUSED

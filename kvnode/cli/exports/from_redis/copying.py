@@ -250,13 +250,14 @@ class Copier:
     async def _write(self, key: bytes, commands: list[Command]) -> None:
         name, was_touched = self._to.prefix + key, key in self._half_written
         self._half_written.add(key)
-        try:
-            await self._to.keyspace.run_commands([(each[0], name, *each[1:]) for each in commands])
-        except kvclient.PartialFailure as failure:
-            has_no_effect = len(failure.errors) == len(commands) and failure.outcome != "uncertain"
-            if has_no_effect and not was_touched:
+        results = await self._to.keyspace.stored().fill(
+            [(each[0], name, *each[1:]) for each in commands]
+        )
+        if errors := [each for each in results if isinstance(each, kvclient.KVError)]:
+            refused = sum(each.outcome != "uncertain" for each in errors)
+            if refused == len(commands) and not was_touched:
                 self._half_written.discard(key)
-            raise next(iter(failure.errors.values())) from None
+            raise errors[0]
         self._shown.bytes_done(sum(len(x) for each in commands for x in each if type(x) is bytes))
 
     async def _clean_up(self, key: bytes) -> str:

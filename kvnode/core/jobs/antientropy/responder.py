@@ -162,6 +162,8 @@ class PeerClocks(NamedTuple):
     is_proven: bool
     paxos: PaxosReport = NO_REPORT
     """The peer's Paxos state at the same time."""
+    lost: bytes = b""
+    """The ranges that the peer could not vouch for at that time."""
 
 
 class ExchangeStart(NamedTuple):
@@ -369,7 +371,10 @@ class ExchangeResponder(Service):
             if mine.root == line.root:
                 verdict, report = RootComparison.SAME, b""
         has_traces = self._has_traces_for(line)
-        return RootResult(view.partition, verdict, mine.is_proven, report, mine.paxos, has_traces)
+        lost = holdings.proofs.lost.encoded(view.partition)
+        return RootResult(
+            view.partition, verdict, mine.is_proven, report, mine.paxos, has_traces, lost
+        )
 
     def _has_traces_for(self, line: PartitionRoot) -> bool:
         """Return whether the requester may be catching up on a partition that has traces here."""

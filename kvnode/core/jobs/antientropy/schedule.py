@@ -50,6 +50,7 @@ from kvnode.core.messages.background import (
     TakeOver,
 )
 from kvnode.core.messages.events import Instant, NodeNumber
+from kvnode.core.replica.lost_ranges import decode_report
 from kvnode.core.replica.node_clock import BadClockReport
 from kvnode.core.ring.partners import partners_of
 from kvnode.core.settings import Limits
@@ -189,6 +190,7 @@ class ExchangeSchedule(Service):
     def on_down(self, peer: NodeNumber) -> None:
         """Abort all comparisons with a peer that has gone down."""
         self._peers.pop(peer, None)
+        self._holdings.proofs.lost.on_down(peer)
         self._gaps.abandon()
         self._sweeps.cancel(lambda number: number == peer)
         for runner in self._runners:
@@ -288,7 +290,8 @@ class ExchangeSchedule(Service):
             peer.all_at = Instant(self.now + 1_000 * self._limits.exchange_interval_ms)
             peer.hints = None
         initiates = is_for_all and self._holdings.number < number
-        wanted = dict.fromkeys((*self._wanting(), *self._gaps.wanted(number)))
+        lost = proofs.lost.reports if is_for_all else ()  # The peer may have accepted a loss.
+        wanted = dict.fromkeys((*self._wanting(), *self._gaps.wanted(number), *lost))
         peer.left.extend(proofs.owned() if initiates else wanted)
         if initiates and self._is_remote(number):
             # The nodes of a region begin at different partitions. Otherwise they would all send
@@ -371,7 +374,9 @@ class ExchangeSchedule(Service):
 
     def _on_answer(self, begun: ExchangeStart, answer: RootResult) -> None:
         report = begun.report if answer.verdict is RootComparison.SAME else answer.report
-        clocks = PeerClocks(report, answer.is_proven, PaxosReport.decode(answer.paxos))
+        clocks = PeerClocks(report, answer.is_proven, PaxosReport.decode(answer.paxos), answer.lost)
+        has_all = answer.is_proven and not answer.lost
+        self._holdings.proofs.lost.on_report(answer.partition, begun.peer, has_all=has_all)
         needs_traces = answer.has_traces and bool(begun.unproven_generation or begun.since)
         begun = begun._replace(peer_floors=clocks, needs_traces=needs_traces)
         match answer.verdict:
@@ -488,6 +493,9 @@ class ExchangeSchedule(Service):
         has_all = theirs.paxos.is_fit if theirs.paxos.epoch else theirs.is_proven
         proofs.comparisons.on_complete(
             partition, begun.peer, since=begun.since, is_peer_proven=has_all
+        )
+        proofs.lost.on_compared(
+            partition, begun.peer, decode_report(theirs.lost), is_peer_proven=theirs.is_proven
         )
         if proofs.on_complete(
             partition,

@@ -47,6 +47,7 @@ EVICTION_DELAY_US = 20_000
 """How long reads and writes accumulate before the job handles them together."""
 WARM_UP_US = 1_000_000
 """For how long after its first contact a process only learns of reads and of healthy peers."""
+_MISSED_READS_PAUSE_US = 5_000
 _REQUESTS_MAX = 512
 _CLAIMS_MAX = 8_192
 _DEAD_SHARE = 8
@@ -101,7 +102,7 @@ class Evictor(Service):
         super().__init__(runner)
         self._limits, self._used_bytes = limits, used_bytes
         self._replica, self._coordinator = replica, coordinator
-        self._recency = Recency(replica, coordinator)
+        self.recency = Recency(replica, coordinator)
         self._leaders = Leaders(replica, coordinator)
         self._most = min(_REQUESTS_MAX, limits.operations_in_flight // 4 + 1)
         self._requests = Requests(runner, replica, coordinator, latches, self._most)
@@ -127,25 +128,33 @@ class Evictor(Service):
     def on_request(self, sender: NodeNumber, request: KeysUsed | EvictKeys) -> None:
         """Note the reads that a peer has answered, or start the evictions that it requests."""
         if isinstance(request, KeysUsed):
-            self._recency.note(request.hashes, self.tick.wall_ms)
+            self.recency.note(request, self.tick.wall_ms)
         else:
             self._lead(request.victims)
 
     def on_up(self, peer: NodeNumber) -> None:
         """Send a peer the reads that it has missed. After the first contact, wait for its own."""
-        self._recency.report_latest(peer, self.tick)
+        self.recency.on_up(peer)
         if not self._has_met_peer:
             self._has_met_peer, self._begins_at = True, self.now + WARM_UP_US
 
     def run(self) -> Steps[None]:
         """Report reads, evict, and pass evictions to their leaders."""
-        yield Together([self._report_reads(), self._watch_sizes(), self._notify_leaders()])
+        reports = [self._report_reads(), self._report_missed_reads()]
+        yield Together([*reports, self._watch_sizes(), self._notify_leaders()])
 
     def _report_reads(self) -> Steps[None]:
         while True:
             yield Until(lambda: self._coordinator.usage.unreported)
-            self._recency.report(self.tick)
+            self.recency.report(self.tick)
             yield Sleep(self.now + EVICTION_DELAY_US)
+
+    def _report_missed_reads(self) -> Steps[None]:
+        while True:
+            yield Until(self.recency.peers_to_update)
+            for peer in self.recency.peers_to_update():
+                self.recency.report_missed(peer, self.tick)
+            yield Sleep(self.now + _MISSED_READS_PAUSE_US)
 
     def _watch_sizes(self) -> Steps[None]:
         while True:
@@ -206,7 +215,7 @@ class Evictor(Service):
         for name, count in counts.items():
             if count.keyspace.evict is Evict.LRU:
                 is_in_memory = self._limits.memory_store_bytes > 0
-                sample = Sample(count.keyspace.stored, self._recency, takes_expired=is_in_memory)
+                sample = Sample(count.keyspace.stored, self.recency, takes_expired=is_in_memory)
                 cache = before.get(name) or _Cache(sample, self.new_group())
                 cache.partitions = self._partitions(count.keyspace)
                 cache.candidates.clear()
@@ -229,7 +238,7 @@ class Evictor(Service):
 
     def _remover(self, count: KeyspaceBytes) -> Remover:
         are_all_up = len(self._view[1]) == len(self._replica.topology.members)
-        shared = self._requests, self._recency, self._leaders
+        shared = self._requests, self.recency, self._leaders
         on_evicted = partial(self._on_evicted, count.keyspace.name)
         return Remover(self._replica, count.keyspace, *shared, on_evicted, are_all_up=are_all_up)
 

@@ -3,13 +3,16 @@
 A key's hash selects a slot, which holds the time of the latest read of any key with that slot. A
 collision can therefore keep an unused key for longer, but never makes a used key look unused.
 Writes need no entry, because a record has their timestamps.
+
+An orderly stop saves the table (kvnode.lifecycle.read_times). The peers then supply the reads that
+the node has missed, each with its age, so that a repeated report does not change the order of use.
 """
 
 from __future__ import annotations
 
 from array import array
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable
 from zlib import crc32
 
 from kvnode.core.keys import StorageKey
@@ -19,31 +22,38 @@ from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.tasks.steps import Tick
 
-_SLOTS = 1 << 21
+SLOTS = 1 << 21
 _LATEST_READS = 32_768
+_SLOTS_PER_MESSAGE = 4_096
 
 
 class Recency:
     """The times of the latest reads of the keys that this node replicates."""
 
-    __slots__ = ("_coordinator", "_latest", "_replica", "_times")
+    __slots__ = ("_coordinator", "_latest", "_missed", "_replica", "times")
 
     def __init__(self, replica: Replica, coordinator: Coordinator) -> None:
         self._replica, self._coordinator = replica, coordinator
-        self._times = array("Q")
+        self.times = array("Q")
         """The slots, which are allocated when the first read is noted."""
         self._latest: deque[int] = deque(maxlen=_LATEST_READS)
+        self._missed: dict[int, bytearray] = {}
+        """For each peer that lacks some reads, a 1 in each slot that it has yet to be sent."""
 
     def read_ms(self, key: StorageKey) -> int:
         """Return when a key was last read, in ms since 1970, or 0 if no read is known."""
-        return self._times[crc32(key) % _SLOTS] if self._times else 0
+        return self.times[crc32(key) % SLOTS] if self.times else 0
 
-    def note(self, hashes: Sequence[int], wall_ms: int) -> None:
-        """Record that the keys with these hashes have just been read."""
-        times = self._times = self._times or array("Q", [0]) * _SLOTS
-        self._latest.extend(hashes)
-        for each in hashes:
-            times[each % _SLOTS] = wall_ms
+    def note(self, used: KeysUsed, wall_ms: int) -> None:
+        """Record reads."""
+        times = self.times = self.times or array("Q", [0]) * SLOTS
+        if used.ages_ms:
+            for each, age_ms in zip(used.hashes, used.ages_ms, strict=False):
+                times[each % SLOTS] = max(times[each % SLOTS], wall_ms - age_ms)
+            return
+        self._latest.extend(used.hashes)
+        for each in used.hashes:
+            times[each % SLOTS] = wall_ms
 
     def report(self, tick: Tick) -> None:
         """Report this node's latest reads to all replicas, because any may have to evict next."""
@@ -53,16 +63,44 @@ class Recency:
             for node in replica.topology.holders(replica.trees.partition_of(key), n):
                 hashes.setdefault(node, []).append(crc32(key))
         coordinator.usage.unreported.clear()
-        for node, used in hashes.items():
+        for node, some in hashes.items():
+            used = KeysUsed(tuple(some))
             if node == replica.number:
                 self.note(used, tick.wall_ms)
             elif coordinator.is_healthy(node):
                 self._send(node, used, tick)
+            else:
+                self.note(used, tick.wall_ms)  # This node may be no replica of these keys.
+                self._mark_missed(node, some)
 
-    def report_latest(self, peer: int, tick: Tick) -> None:
-        """Repeat the latest reads to a peer that has been away, and may have restarted."""
-        self._send(peer, [*dict.fromkeys(self._latest)], tick)
+    def on_up(self, peer: int) -> None:
+        """Note that a peer may lack the latest reads, which were sent while it was failing."""
+        if self._latest:
+            self._mark_missed(peer, self._latest)
 
-    def _send(self, peer: int, hashes: Sequence[int], tick: Tick) -> None:
-        if hashes and self._replica.peer_levels.supports(peer, FeatureLevel.SIZE_LIMITS):
-            tick.out.send(peer, KeysUsed(tuple(hashes)))
+    def peers_to_update(self) -> list[int]:
+        """Return the peers that have missed reads, and have either returned or been removed."""
+        is_healthy, topology = self._coordinator.is_healthy, self._replica.topology
+        return [x for x in self._missed if is_healthy(x) or topology.by_number(x) is None]
+
+    def report_missed(self, peer: int, tick: Tick) -> None:
+        """Send a peer the next message with reads that it has missed."""
+        marks, slots, slot = self._missed[peer], list[int](), 0
+        while len(slots) < _SLOTS_PER_MESSAGE and (slot := marks.find(1, slot)) >= 0:
+            marks[slot] = 0
+            slots.append(slot)
+        is_member = self._replica.topology.by_number(peer) is not None
+        if slot < 0 or not is_member:
+            del self._missed[peer]
+        if slots and is_member:
+            ages_ms = [max(0, tick.wall_ms - self.times[each]) for each in slots]
+            self._send(peer, KeysUsed(tuple(slots), tuple(ages_ms)), tick)
+
+    def _mark_missed(self, peer: int, hashes: Iterable[int]) -> None:
+        marks = self._missed[peer] = self._missed.get(peer) or bytearray(SLOTS)
+        for each in hashes:
+            marks[each % SLOTS] = 1
+
+    def _send(self, peer: int, used: KeysUsed, tick: Tick) -> None:
+        if self._replica.peer_levels.supports(peer, FeatureLevel.SIZE_LIMITS):
+            tick.out.send(peer, used)

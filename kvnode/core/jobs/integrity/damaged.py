@@ -15,11 +15,20 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
+from kvnode.core.base.batch import Family
+from kvnode.core.base.spans import single
 from kvnode.core.constants import DAMAGED_KEYS_MAX, DISPUTED_KEYS_MAX
 from kvnode.core.jobs.integrity.disputes import corrections, records_in
 from kvnode.core.jobs.integrity.recovery import Recovered, RecoveryRule, recovered
 from kvnode.core.keys import StorageKey, keyspace_of, partition_of_key
-from kvnode.core.messages.events import Instant, NodeNumber, ReplicaRead, ReplicaWrite, WriteKind
+from kvnode.core.messages.events import (
+    Instant,
+    NodeNumber,
+    ReplicaRead,
+    ReplicaWrite,
+    Status,
+    WriteKind,
+)
 from kvnode.core.replica.record_store import UnreadableRecord
 from kvnode.core.replica.replica import RecordLimitExceeded, Replica
 from kvnode.core.ring.counting import sources_to_catch_up
@@ -72,6 +81,7 @@ class Integrity(Service):
     def _take_up(self, key: StorageKey) -> None:
         rule = self._rule_of(key)
         if rule is not None and not rule.others:
+            self._verify_file(key)
             return  # No other replica exists to recover from. The next put replaces the record.
         if key not in self.damaged and len(self.damaged) < DAMAGED_KEYS_MAX:
             self._replica.note_lost(key)
@@ -89,11 +99,21 @@ class Integrity(Service):
         if rule is None or not rule.others:
             return True
         decide = partial(recovered, key, rule, is_retry=is_retry)
-        if (found := decide((yield from self._read(key, rule.others, decide)))) is None:
+        replies = yield from self._read(key, rule.others, decide)
+        if (found := decide(replies)) is None:
+            if sum(x.status is Status.ABSTAINED for x in replies.values()) == len(rule.others):
+                self._verify_file(key)
             return False
         yield Fetch([key])
         self._replace(key, found)
         return True
+
+    def _verify_file(self, key: StorageKey) -> None:
+        """Read a record that cannot be recovered with a scan, which verifies the file's checksums.
+
+        If the file is damaged, the node then rebuilds its store, which accounts for the loss.
+        """
+        self.store.scan(Family.RECORDS, *single(key), 1)
 
     def _resolve(self, key: StorageKey) -> Steps[None]:
         while not (yield from self._disputes.run(self._try_resolution(key))):

@@ -24,7 +24,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -45,6 +45,8 @@ from kvnode.core.versions.record import DamagedRecord, decode, has_typed_version
 
 UNCHECKED = b"unchecked"
 """The key in Family.META that exists from the detection of a rollback until the check has ended."""
+ONLY_UNPROVEN = b"unproven"
+"""The value of `UNCHECKED` if only the unproven partitions may have been rolled back."""
 
 
 def _replacement(key: StorageKey, data: bytes, replies: Responses) -> Record | None:
@@ -90,9 +92,13 @@ class RollbackCheck(Service):
         self._retry_at: dict[Partition, int] = {}
         """When to continue with each partition whose last batch could not be checked."""
 
-    def begin(self) -> None:
-        """Treat all CRDT records as unchecked. The caller must store the mark `UNCHECKED`."""
-        partitions = map(Partition, range(self._replica.topology.partitions))
+    def begin(self, partitions: Iterable[Partition] | None = None) -> None:
+        """Treat the CRDT records of some or all partitions as unchecked.
+
+        The caller must store the mark `UNCHECKED`.
+        """
+        if partitions is None:
+            partitions = map(Partition, range(self._replica.topology.partitions))
         self._replica.unchecked.update(dict.fromkeys(partitions, b""))
         self.runner.wake()
 

@@ -9,12 +9,15 @@ Invariants:
 - One batch (slice) of about `SLICE_BYTES` is read at a time, so the scrub never holds up the
   node's main loop for long.
 - The read rate stays within its limit over any few seconds.
-- A pass starts at least `PASS_US` after the start of the previous one.
+- A pass starts at least `PASS_US` after the start of the previous one, within one run of the node.
+- A pass that a restart has interrupted continues at its `cursor`, which the runtime keeps
+  (kvnode.lifecycle.scrub_checkpoint).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey
@@ -42,6 +45,13 @@ _FAMILIES = (Family.RECORDS, *(family for family in Family if family is not Fami
 _FIRST_SLICE = 16
 
 
+class ScrubCursor(NamedTuple):
+    """The column family and the key at which a pass continues."""
+
+    family: Family
+    start: bytes
+
+
 class Scrub(Service):
     """Reads the whole store in the background, at a limited rate, to verify its checksums."""
 
@@ -56,38 +66,55 @@ class Scrub(Service):
         self._on_damage, self._per_s = on_damage, bytes_per_s
         self.on_scrubbed: Callable[[Sequence[tuple[StorageKey, bytes]]], None] = lambda _: None
         """Receives the valid records that the scrub has read, unless the disk is full."""
-        self.progress = 0.0
-        """The fraction of the records that the current pass has checked, by its token."""
+        self.cursor: ScrubCursor | None = None
+        """The position of the current pass, or None between two passes."""
+        self.last_pass_ms = 0
+        """The wall time at which the last full pass ended, or 0 if none has."""
         self.passes = 0
         """The number of times that the scrub has read the whole store."""
         self.verified = 0
         """The number of records verified in all passes."""
         self.found = 0
 
+    @property
+    def is_enabled(self) -> bool:
+        """Whether the scrub runs at all."""
+        return self._per_s > 0
+
+    @property
+    def progress(self) -> float:
+        """The fraction of the records that the current pass has checked, by its token."""
+        if (cursor := self.cursor) is None:
+            return 0.0
+        if cursor.family is not Family.RECORDS:
+            return 1.0
+        return int.from_bytes(cursor.start[:8].ljust(8, b"\x00")) / (1 << 64)
+
     def run(self) -> Steps[None]:
         """Read all column families, the records first, again and again."""
-        if not self._per_s:
+        if not self.is_enabled:
             return
         yield Sleep(self.now + FIRST_US)
         while True:
-            began = self.now
-            for family in _FAMILIES:
-                yield from self._read(family)
-            self.passes, self.progress = self.passes + 1, 0.0
-            yield Sleep(began + PASS_US)
+            # A resumed pass has skipped a part of the store in this run, so no pause follows it.
+            next_at = self.now + (PASS_US if self.cursor is None else 0)
+            first, start = self.cursor or ScrubCursor(Family.RECORDS, b"")
+            for family in _FAMILIES[_FAMILIES.index(first) :]:
+                yield from self._read(family, start if family is first else b"")
+            self.passes, self.last_pass_ms = self.passes + 1, self.tick.wall_ms
+            self.cursor = None
+            yield Sleep(next_at)
 
-    def _read(self, family: Family) -> Steps[None]:
-        start: bytes | None = b""
+    def _read(self, family: Family, start: bytes | None) -> Steps[None]:
         limit = _FIRST_SLICE
         while start is not None:
+            self.cursor = ScrubCursor(family, start)
             page = self.store.scan(family, start, None, limit)
             start, size = page.next, sum(len(key) + len(data) for key, data in page.pairs)
             if family is Family.RECORDS:
                 self.tick.out.scrubbed += (valid := self._verify(page.pairs))
                 if self.tick.has_disk_space:
                     self.on_scrubbed(valid)
-                token = (start or b"\xff" * 8)[:8].ljust(8, b"\x00")
-                self.progress = int.from_bytes(token) / (1 << 64)
             if size:
                 limit = min(SLICE_KEYS_MAX, max(1, SLICE_BYTES * len(page.pairs) // size))
             yield Sleep(self.now + 1 + 1_000_000 * size // self._per_s)

@@ -80,7 +80,7 @@ class JournalTrimmer(Service):
             is_oldest = others_ms is None or keyspace.oldest_ms <= others_ms + _INTERVAL_MS
             if not (_is_outdated(keyspace, self.tick) or (keyspace.size > allowed and is_oldest)):
                 break
-            self._replica.batch.delete(Family.META, name)
+            self._replica.batch.delete(Family.META, name, len(block))
             keyspace.trimmed = last_position(name)
             keyspace.size -= journal.share.cost(name, len(block))
             journal.mark_changed(keyspace)

@@ -123,7 +123,7 @@ class ReapedExpiry:
             if reaped is not None and not self._is_forgettable(partition, reaped):
                 self._kept[partition] += 1
                 continue
-            batch.delete(Family.TOMBSTONES, name)
+            batch.delete(Family.TOMBSTONES, name, len(value))
             if reaped is None:
                 tombstones.queue(partition, due_of(value), StorageKey(name), batch)
 

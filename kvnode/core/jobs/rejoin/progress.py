@@ -1,11 +1,11 @@
-"""Decides whether a node has rejoined the cluster so far that the next node may be stopped.
+"""Decides whether a node has rejoined the cluster, which `/ready` waits for.
 
 A node has rejoined once it is linked with the running members in both directions, has received its
 hints, and counts in all reads, conditional writes and topology changes.
 
 Invariants:
 - Only a loss of its own data makes a node rejoin again. Neither a partition that it gains nor the
-  failure of a peer does, because a load balancer would then drop healthy nodes.
+  failure of a peer does, because an orchestrator would then take healthy nodes for failed ones.
 - No condition depends on whether another node has rejoined, so all nodes can start at once.
 """
 

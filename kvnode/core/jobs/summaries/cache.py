@@ -13,7 +13,7 @@ from collections import OrderedDict
 from kvnode.core.base.batch import Family
 from kvnode.core.base.pacing import page_rests_until
 from kvnode.core.jobs.summaries.summary import Answer, PlaceOf, Question, Summary
-from kvnode.core.keys import Partition, StorageKey, sort_part_at
+from kvnode.core.keys import Partition, StorageKey, keyspace_of, members_of, sort_part_at
 from kvnode.core.replica.replica import Replica
 from kvnode.core.requests.key_ranges import behind_all
 from kvnode.core.tasks.failures import JobName
@@ -61,6 +61,9 @@ class SummaryCache(Service):
         """
         replica = self._replica
         if not replica.proofs.is_proven(replica.trees.partition_of(StorageKey(prefix))):
+            return None
+        lost = replica.proofs.lost
+        if lost.reports and lost.includes(*members_of(prefix), keyspace_of(StorageKey(prefix))):
             return None
         summary = self._summaries.get(prefix)
         if summary is not None and summary.watermark == watermark:

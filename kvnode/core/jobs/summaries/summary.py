@@ -5,7 +5,7 @@ A member's *place* is the byte string by which it sorts. Different members have 
 Invariants:
 - A summary covers exactly the current records before its cursor, and all records once it is built.
 - The fingerprint depends only on the set of places. Replicas that differ only in tombstones, or in
-  values that do not affect the order, therefore agree.
+  values that do not affect the order, therefore agree. A second one covers all names and values.
 """
 
 from __future__ import annotations
@@ -36,6 +36,8 @@ class Question(NamedTuple):
     end: bytes = b""
     position: int | None = None
     """Also requests the place with this index in the range. A negative one counts from its end."""
+    covers_values: bool = False
+    """Requests the fingerprint of all members' names and values, the XOR of their `member_hash`."""
 
     @property
     def needs_order(self) -> bool:
@@ -52,6 +54,11 @@ class Answer(NamedTuple):
     """None if the question has no position, or if that lies outside the range."""
 
 
+def member_hash(name: bytes, value: bytes) -> int:
+    """Return a member's share of the fingerprint that covers values. Nodes compare these."""
+    return mmh3.hash128(name + value, len(name))
+
+
 class Summary:
     """Summarizes the members above a watermark.
 
@@ -65,7 +72,7 @@ class Summary:
     """
 
     __slots__ = (
-        "_fingerprint", "_order", "_place_of", "_total", "cursor", "ordered_size",
+        "_contents", "_fingerprint", "_order", "_place_of", "_total", "cursor", "ordered_size",
         "prefix", "watermark",
     )  # fmt: skip
 
@@ -77,7 +84,7 @@ class Summary:
         """The storage key at which the next slice begins, or None once the summary is built."""
         self.ordered_size = self._bare_size
         """The memory that the summary needs, or would need, with its order."""
-        self._total = self._fingerprint = 0
+        self._total = self._fingerprint = self._contents = 0
         self._order = SortedList() if is_ordered else None
 
     @property
@@ -103,10 +110,11 @@ class Summary:
         if self.cursor is not None:
             return None
         if not question.needs_order:
-            return Answer(self._fingerprint, self._total, None)
+            fingerprint = self._contents if question.covers_values else self._fingerprint
+            return Answer(fingerprint, self._total, None)
         if (order := self._order) is None:
             return None
-        start, end, position = question
+        start, end, position, _ = question
         ranks = range(order.bisect_left(start), order.bisect_left(end) if end else len(order))
         if position is None or not -len(ranks) <= position < len(ranks):
             return Answer(self._fingerprint, len(ranks), None)
@@ -115,13 +123,13 @@ class Summary:
     def add_page(self, page: Page) -> None:
         """Add the records that a scan from `cursor` has just returned."""
         for key, data in page.pairs:
-            self._count(self._place_in(StorageKey(key), data), 1)
+            self._count(self._toggle(StorageKey(key), data), 1)
         self.cursor = page.next
 
     def change(self, key: StorageKey, old: bytes | None, new: bytes | None) -> None:
         """Follow the replacement of a member's record."""
         if self.cursor is None or key < self.cursor:
-            before, after = self._place_in(key, old), self._place_in(key, new)
+            before, after = self._toggle(key, old), self._toggle(key, new)
             if before != after:
                 self._count(before, -1)
                 self._count(after, 1)
@@ -135,8 +143,11 @@ class Summary:
         if self._order is not None:
             (self._order.add if change > 0 else self._order.remove)(place)
 
-    def _place_in(self, key: StorageKey, data: bytes | None) -> bytes | None:
-        """Return the place of the member that a read would find. Members do not expire."""
+    def _toggle(self, key: StorageKey, data: bytes | None) -> bytes | None:
+        """Add the member that a read would find to `_contents`, or remove it. Return its place.
+
+        Members do not expire.
+        """
         if not data:
             return None
         found = visible_value(key, data) or decide(
@@ -144,4 +155,6 @@ class Summary:
         ).winner  # fmt: skip
         if found is None or found.is_tombstone or found.timestamp <= self.watermark:
             return None
-        return self._place_of(key[len(self.prefix) - 1 :], found.value)
+        name = key[len(self.prefix) - 1 :]
+        self._contents ^= member_hash(name, found.value)
+        return self._place_of(name, found.value)

@@ -63,6 +63,10 @@ class Proposal:
     """Whether a Paxos ACCEPT has been sent for this proposal. From then on the change may take
     effect even if no replies arrive.
     """
+    absent_in: int = 0
+    """The latest epoch that is known not to contain the change, or 0 if no other node can have
+    received it.
+    """
 
     @property
     def lost(self) -> frozenset[str]:

@@ -45,6 +45,7 @@ from kvnode.core.ring.changes import (
     NameVoter,
     UnknownName,
     changed,
+    lists_changes_after,
 )
 from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.ring.member_status import MemberStatus
@@ -300,6 +301,9 @@ class Proposer:
             # The earlier round's outcome is now known: if it chose this proposal, the new topology
             # lists the proposal's id.
             proposal.is_proposed = False
+            is_absent = all(made.id != proposal.id for made in topology.made)
+            if proposal.absent_in and is_absent and not self._may_be_forgotten(proposal):
+                proposal.absent_in = max(proposal.absent_in, topology.epoch)
         self._plan_naming()
 
     def on_ballots(
@@ -377,6 +381,9 @@ class Proposer:
         for made in topology.made:
             if made.id == proposal.id and not proposal.following:
                 return ProposalOutcome(ProposalResult.MADE, made.epoch)
+        if self._may_be_forgotten(proposal):
+            text = "so many changes have followed the request that it may be among them"
+            return ProposalOutcome(ProposalResult.UNCERTAIN, why=text)
         if proposal.epoch > topology.epoch:
             text = (
                 f"this node has topology version (epoch) {topology.epoch} and has not "
@@ -397,6 +404,12 @@ class Proposer:
                 "change again",
             )
         return None
+
+    def _may_be_forgotten(self, proposal: Proposal) -> bool:
+        """Return whether the change may have been made, although the topology does not list it."""
+        return proposal.absent_in > 0 and not lists_changes_after(
+            self._topology, proposal.absent_in
+        )
 
     def _refusal(self, proposal: Proposal) -> ProposalOutcome | None:
         """Return why a proposal is invalid, or None if it is valid.

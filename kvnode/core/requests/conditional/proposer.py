@@ -28,7 +28,7 @@ from dataclasses import dataclass, replace
 import mmh3
 
 from kvnode.core.constants import OVERLOADED_RETRY_MS, SILENT_MS
-from kvnode.core.keys import Partition, StorageKey, is_member, keyspace_of
+from kvnode.core.keys import Partition, StorageKey, called, is_member, keyspace_of
 from kvnode.core.messages.events import (
     ClientWrite,
     ErrorCode,
@@ -44,6 +44,7 @@ from kvnode.core.messages.events import (
     Status,
     WriteKind,
 )
+from kvnode.core.replica.lost_ranges import LOSS
 from kvnode.core.replica.paxos_marks import Marks
 from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.replica.sibling_limit import log_losers
@@ -80,6 +81,8 @@ from kvnode.core.versions.types.table import ruling_proposal
 from kvnode.core.writes.conditional import Conditional, Declined
 from kvnode.core.writes.operation import InvalidWrite
 from kvproto.formats.conditional import Action, ConditionalResult, Verdict, encode_result
+from kvproto.formats.reasons import Reason
+from kvproto.formats.reserved import is_lease_key
 
 BATCH_MAX = 128
 """The maximum number of operations on one key that one round decides."""
@@ -402,6 +405,13 @@ class KeyProposer:
         if not (is_prepared or is_own):
             return False
         batch = round_.calls[: round_.size]
+        # Writes to typed keys need leases, and must go on during a loss.
+        if not held.versions and replica.is_in_lost_range(key) and not is_lease_key(called(key)):
+            for call in batch:
+                failure = failure_of(call, ErrorCode.CORRUPT_DATA, LOSS, Reason.DATA_LOST)
+                self.queues.answer(call, failure)
+            self._end_batch(round_)
+            return True
         times = [call.attempt.at_ms or replica.wall_ms for call in batch]
         site = replica.site(key, at_ms=min(times, default=0))
         reaped, current = replica.marks.of(round_.partition).reaped, None

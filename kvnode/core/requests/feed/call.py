@@ -454,6 +454,10 @@ class FeedCall:
                 self._expire(f"keyspace {name} was dropped")
             elif why := gaps.why_discontinued(cursor, topology, keyspace):
                 self._expire(why)
+            elif self.request.is_region_named and gaps.is_left_behind(
+                cursor, topology, keyspace, self.request.region
+            ):
+                self._expire(f"it follows region {cursor.region}, not {self.request.region}")
         elif keyspace is None:
             text = f"keyspace {name} was dropped"
             self.result = failed(self.request, ErrorCode.UNKNOWN_KEYSPACE, text)

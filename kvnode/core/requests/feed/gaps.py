@@ -83,6 +83,15 @@ def stays_bound(cursor: Cursor, topology: Topology, keyspace: Keyspace) -> bool:
     return has_all or reads_within(topology, keyspace, cursor.region)
 
 
+def is_left_behind(cursor: Cursor, topology: Topology, keyspace: Keyspace, region: str) -> bool:
+    """Return whether a cursor's consumer has moved to a region that has a feed of its own.
+
+    The cursor has no positions in that region's journals. In the old region it would depend on the
+    link, and would report `caught_up` without the consumer's own writes.
+    """
+    return cursor.region not in ("", region) and reads_within(topology, keyspace, region)
+
+
 def bound_to(cursor: Cursor, topology: Topology, region: str) -> Cursor:
     """Return a cursor that reads only this region's journals, or all journals for ""."""
     others = topology.region_of.keys() - members_in(topology, region)

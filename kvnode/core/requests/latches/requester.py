@@ -7,6 +7,9 @@ Invariants:
 - A part waits only while no later part is requested or granted, which rules out deadlock.
 - A hold is granted only under the current topology, and with no part at a node that is down.
 - A hold that reaches no majority is granted all the same, so both sides of a partition can write.
+- A hold that `may_read_ahead` and is granted undisturbed is as good as granted when it was
+  requested: every earlier holder that may have written had released its latches by then, and this
+  node's clock had seen its timestamps.
 """
 
 from __future__ import annotations
@@ -37,6 +40,9 @@ def pin_of(name: int) -> int:
 class Grantor(Protocol):
     """A replica's table, or the link to it."""
 
+    changes: int
+    """The table's `changes` as last reported, or 0 if the replica has reported none."""
+
     def request(self, request: LatchRequest) -> bool | None:
         """Return whether the request is granted, or None if the response comes later."""
 
@@ -63,6 +69,8 @@ class Hold:
     lacks_majority: bool = False
     is_outdated: bool = False
     """Whether the topology or a peer's state has changed since the parts were chosen."""
+    is_disturbed: bool = False
+    """Whether another command may have written under its latches since they were requested."""
     is_everywhere: bool = False
     """Whether it needs every node at which a command can latch its keys, and not a majority."""
 
@@ -110,23 +118,38 @@ class Latches:
         del self.holds[hold]
         self._withdraw(hold.sent)
 
+    def may_read_ahead(self, hold: Hold) -> bool:
+        """Return whether a hold that has been requested is likely to be granted undisturbed.
+
+        This node must be one of its replicas. The others do not report this node's own commands.
+        """
+        is_only_user = False
+        for grantor, request in hold.sent:
+            if not grantor.changes:
+                return False
+            if grantor is self.table and not (is_only_user := self.table.is_only_user(request)):
+                return False
+        return is_only_user and len(hold.sent) == len(hold.parts) and not hold.is_disturbed
+
     def involves(self, node: int) -> bool:
         """Return whether any command holds or waits for a latch at a node."""
         return any(part[0] == node for hold in self.holds for part in hold.parts)
 
     # ---- events ----------------------------------------------------------------------------
 
-    def on_granted(self, request_id: int) -> None:
+    def on_granted(self, request_id: int, *, is_disturbed: bool = True) -> None:
         """Handle a replica's grant. That of a request which was withdrawn is ignored."""
         if (found := self._unanswered.pop(request_id, None)) is not None:
             hold, request = found
             request.is_granted = True
+            hold.is_disturbed |= is_disturbed
             self._advance(hold)
 
     def on_refused(self, request_id: int) -> None:
         """Handle a replica's refusal of a request that does not wait."""
         if (found := self._unanswered.pop(request_id, None)) is not None:
             hold, request = found
+            hold.is_disturbed = True
             place = [each for _, each in hold.sent].index(request)
             hold.sent, later = hold.sent[:place], hold.sent[place + 1 :]
             self._withdraw(later)
@@ -160,7 +183,7 @@ class Latches:
         self._is_supported = not self._levels.lacking(FeatureLevel.LATCHES, topology.members)
         self._quorums.clear()
         for hold in self.holds:  # This comes first, because changing one hold can advance another.
-            hold.is_outdated = True
+            hold.is_outdated = hold.is_disturbed = True
         for hold in sorted(self.holds, key=lambda hold: not hold.is_granted):
             self._advance(hold)
 

@@ -7,7 +7,7 @@ replicas and returned it. A replica therefore answers only if a coordinator woul
 - Its topology epoch equals the client's, and therefore that of the other replicas that answer.
 - It has connected to another node since it started, and has caught up on the partition (is proven).
 - No other node may hold hints for it (it is not behind).
-- Its record is readable and durable.
+- Its record is readable and durable, and not in a lost range.
 
 The replica that is asked for the value also checks that the record has at most one version and
 covers the session's context. Otherwise it coordinates an ordinary quorum read.
@@ -136,6 +136,8 @@ class DirectReader:
         if replica.number not in topology.owner_numbers[partition][: keyspace.n]:
             return False
         if topology.transfers and topology.transfer(partition) is not None:
+            return False
+        if proofs.lost.reports and replica.is_in_lost_range(key):
             return False
         return proofs.is_whole or proofs.is_proven(partition)
 

@@ -17,7 +17,7 @@ from kvnode.core.messages.events import (
     Status,
 )
 from kvnode.core.requests.quorum.read import ReadOp
-from kvnode.core.requests.quorum.typed_results import typed_result
+from kvnode.core.requests.quorum.typed_results import NO_DETAIL, typed_result
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.context import sign_context
 from kvnode.core.versions.dvvset import (
@@ -74,6 +74,8 @@ def answer(
     context = _sign(cluster_key, op, shown)
     has_story = len(merged.versions) > 1 or op.repair_failed or op.request.explain
     detail = describe(op, decision, merged) if has_story else None
+    if op.request.with_versions:
+        detail = (detail or NO_DETAIL)._replace(versions=merged.versions)
     if detail is not None and shown is not received:
         detail = detail._replace(merged=_sign(cluster_key, op, received))
     result = GetResult(

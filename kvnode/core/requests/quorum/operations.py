@@ -143,7 +143,7 @@ class Operations:
         # id keeps referring to `op`.
         ids = range(op.id, op.id + len(op.writes))
         self.table.update(dict.fromkeys(ids, op))
-        self.wake_by(op.counts_weak_at if op.weak else op.deadline_us, ids[-1])
+        self.wake_by(op.counts_weak_at if op.acks.weak else op.deadline_us, ids[-1])
 
     def wake_by(self, deadline_us: Instant, op_id: int) -> None:
         """Wake an operation at its deadline, or after a second if that is sooner.

@@ -70,7 +70,7 @@ class OptimisticRead:
 
     def expects(self, node: NodeNumber, reply: ReplicaReadReply) -> bool:
         """Return whether a response is one that the read has been waiting for, and counts."""
-        is_strong = reply.status is _DONE and not reply.is_behind
+        is_strong = reply.status is _DONE and not (reply.is_behind or reply.is_lost)
         return is_strong and node in self.contacted and node not in self.replies
 
     def result(self, last: ReplicaReadReply, cluster_key: bytes, wall_ms: int) -> GetResult | None:
@@ -81,7 +81,7 @@ class OptimisticRead:
         if not any(records):
             return GetResult(request_id, None, b"", 0, _AGREED, None)
         # This verifies the first record. The others count only by their metadata.
-        if not records[0]:
+        if not records[0] or self.request.with_versions:
             return None
         if (visible := visible_value(key, records[0])) is None:
             return self._header_result(records, wall_ms) if self.request.with_header else None

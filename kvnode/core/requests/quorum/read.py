@@ -23,6 +23,7 @@ Invariants:
 - The result covers everything that the session has seen.
 - A node that has failed is not asked again.
 - A replica that cannot read its record (abstains) never counts as reporting the key absent.
+- A client's read that finds nothing in a lost range fails (kvnode.core.replica.lost_ranges).
 
 See Dynamo (SOSP 2007), sections 4.5 and 5, and docs/internals/read-path.md.
 """
@@ -45,6 +46,7 @@ from kvnode.core.messages.events import (
     ReplicaWriteReply,
     Status,
 )
+from kvnode.core.replica.lost_ranges import LOSS
 from kvnode.core.requests.quorum.read_effects import ReadEffects
 from kvnode.core.requests.quorum.replies import ReadReplies, with_node_clock_check
 from kvnode.core.requests.quorum.weak_reads import WeakQuorum
@@ -355,6 +357,9 @@ class ReadOp:
         if not self.replies.covers_session(self.request):
             self._request_for_session(now, fx)
             return
+        if self.then is None and not self.request.accepts_loss and self.replies.may_be_lost():
+            self._fail_with(fx, ErrorCode.CORRUPT_DATA, LOSS, now, Reason.DATA_LOST)
+            return
         self.expiry_time_ms = fx.wall_ms() if self._fixed_time_ms is None else self._fixed_time_ms
         if self.replies.is_disputed or (
             is_conflict(self.replies.merged, self.expiry_time_ms)
@@ -371,17 +376,17 @@ class ReadOp:
             self._weak = WeakQuorum(Instant(now + wait_us))
         if now >= self._weak.until_us:
             return False
-        nodes = self._weak.next_requests(
+        step = self._weak.next_step(
             self.replies,
             self.request.r,
             replicas=[x for x in self._reachable if x in self.owners and fx.is_healthy(x)],
             fallbacks=lambda: fx.fallbacks(self),
             contacted=self.contacted,
         )
-        if nodes is None:
+        if not step.must_wait:
             return False
         self._wait_until(self._weak.until_us, now, fx)
-        for node in nodes:
+        for node in step.ask:
             if node not in self.contacted:
                 self.contacted.append(node)
             fx.request_read(self, node)

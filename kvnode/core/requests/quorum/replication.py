@@ -82,6 +82,7 @@ class Replication:
         is_unproven = replica.proofs.is_missed and any(
             map(replica.may_lack_writes, map(_key_of, op.writes))
         )
+        is_unproven |= replica.is_behind and not is_hint and self._needs_hinted_writes(op)
         own = ReplicaWriteReply(op.id, _DONE, Encoded(b""), len(op.writes) - 1, is_unproven)
         ops.out.send(replica.number, own, durable=is_dirty)
         messages, unhealthy = op.messages(), []
@@ -91,7 +92,9 @@ class Replication:
         for node in op.holders:
             if node == replica.number:
                 continue
-            if (node not in ops.reachable or node in ops.suspects) and is_counted(op.quorums, node):
+            if (node not in ops.reachable or node in ops.suspects) and is_counted(
+                op.acks.quorums, node
+            ):
                 unhealthy.append(node)
             elif node in ops.reachable:
                 queue = ops.out.peers.setdefault(node, [])
@@ -101,8 +104,12 @@ class Replication:
                 if ops.now < self._returning_until:
                     # An increment's result needs a replica that has the writes this node missed.
                     single.awaits_links = type(single.request.operation) is Increment
-                for node in by_need(op.quorums, unhealthy):
+                for node in by_need(op.acks.quorums, unhealthy):
                     self._request(single, node)
+
+    def _needs_hinted_writes(self, op: WriteOp) -> bool:
+        """Return whether a result must include writes that may so far be only hints."""
+        return any(type(x.operation) is Increment and x.keyspace.sloppy for x in op.writes)
 
     # ---- events --------------------------------------------------------------------------
 
@@ -124,7 +131,7 @@ class Replication:
             state = self._merge_returned(op, reply.record) if reply.record else None
             if op.on_ack(node, state, ops.now, is_unproven=reply.is_unproven):
                 self._succeed(op)
-            elif op.weak:
+            elif op.acks.weak:
                 ops.wake_by(op.counts_weak_at, op.id + len(op.writes) - 1)
         elif reply.status is Status.REFUSED_EPOCH and op.epoch < ops.epoch:
             # This node has since received the newer topology that the replica required.
@@ -139,7 +146,7 @@ class Replication:
         """
         ops = self._ops
         op.counts_weak = ops.now >= op.counts_weak_at
-        if op.weak and op.is_met():
+        if op.acks.weak and op.is_met():
             self._succeed(op)
         elif len(op.writes) > 1 and ops.now >= op.deadline_us:
             for single in ops.singles(op):
@@ -166,8 +173,8 @@ class Replication:
     def on_suspect(self, op: WriteOp, node: NodeNumber) -> None:
         """Send the write to a fallback node too, in place of a node that is now suspected."""
         op.on_suspect(node)
-        has_fallback = self._add_fallback(op, op.slot_of(node))
-        if op.weak and op.is_met():
+        has_fallback = self._add_fallback(op, op.acks.slot_of(node))
+        if op.acks.weak and op.is_met():
             self._succeed(op)
         elif not has_fallback and op.depends_on_suspects():
             self._ops.wait_for_suspects(op.id, op)
@@ -179,8 +186,8 @@ class Replication:
         if w acknowledgements are now impossible.
         """
         is_impossible = op.on_failure(node, answer, self._ops.now)
-        has_fallback = may_replace and self._add_fallback(op, op.slot_of(node))
-        if op.weak and op.is_met():
+        has_fallback = may_replace and self._add_fallback(op, op.acks.slot_of(node))
+        if op.acks.weak and op.is_met():
             self._succeed(op)
         elif has_fallback:
             return
@@ -202,7 +209,7 @@ class Replication:
         del ops.table[op.id]
         op.epoch = ops.epoch
         ops.add_writes(op)
-        for node in op.missing():
+        for node in op.acks.missing():
             self._request(op, node)
         if is_met:
             self._succeed(op)
@@ -237,15 +244,17 @@ class Replication:
         earlier fallback node is likely to store it. Return whether the write was sent.
         """
         if not (
-            op.request.keyspace.sloppy and is_counted(op.quorums, slot) and op.needs_fallback(slot)
+            op.request.keyspace.sloppy
+            and is_counted(op.acks.quorums, slot)
+            and op.needs_fallback(slot)
         ):
             return False
         topology = self._replica.topology
-        if slot in topology.expelled and are_met(op.quorums, topology.active(op.holders)):
+        if slot in topology.expelled and are_met(op.acks.quorums, topology.active(op.holders)):
             return False
         for node in self._ops.fallbacks(op.request.key, self._ops.neighbors(slot, op.holders)):
-            if not op.takes_part(node) and node != self._replica.number:
-                op.add_fallback(slot, node)
+            if not op.acks.takes_part(node) and node != self._replica.number:
+                op.acks.add_fallback(slot, node)
                 self._send(op, node)
                 return True
         return False
@@ -259,9 +268,9 @@ class Replication:
             state = decode(key, data)
         except DamagedRecord:
             return None
-        if op.takes_part(number):  # Otherwise this node no longer replicates the key.
+        if op.acks.takes_part(number):  # Otherwise this node no longer replicates the key.
             deadline = Instant(self._ops.now + 1_000 * self._limits.timeout_ms)
-            slot = op.slot_of(number)
+            slot = op.acks.slot_of(number)
             hint_for = 0 if slot == number else slot
             repair = ReplicaWrite(
                 op.id,
@@ -274,7 +283,7 @@ class Replication:
                 op.request.moment.is_admitted,
             )
             self._ops.out.send(number, repair)
-            op.expect_merge(number)
+            op.acks.expect_merge(number)
         return state
 
     # ---- results -------------------------------------------------------------------------
@@ -282,8 +291,8 @@ class Replication:
     def _succeed(self, op: WriteOp) -> None:
         if not self._ops.remove_writes(op):
             return
-        acked, results = tuple(op.acked), []
-        if is_weak := bool(op.weak and op.weak_quorums()):
+        acked, results = tuple(op.acks.acked), []
+        if is_weak := bool(op.acks.weak and op.acks.weak_quorums()):
             self.weak_writes += len(op.writes)
         for write, applied in zip(op.writes, op.applied, strict=True):
             if applied.change is None and not op.returned:
@@ -308,7 +317,7 @@ class Replication:
             newer = write.timestamp
         seen = writer_context(write.seen, change, states)
         context = sign_context(self._cluster_key, write.key, seen)
-        return PutResult(write.id, context, tuple(op.acked), newer, latest, number, is_weak)
+        return PutResult(write.id, context, tuple(op.acks.acked), newer, latest, number, is_weak)
 
     def _fail(self, op: WriteOp, why: str, reason: Reason = Reason.OTHER) -> None:
         if self._ops.remove_writes(op):

@@ -142,6 +142,10 @@ class ReadReplies:
         """Return whether a replica has responded that another node may hold hints for it."""
         return node in self.answered and self.answered[node].is_behind
 
+    def may_be_lost(self) -> bool:
+        """Return whether no version was found, in a range that a replica cannot vouch for."""
+        return not self.merged.versions and any(each.is_lost for each in self.answered.values())
+
     def is_usable_owner(self, node: NodeNumber) -> bool:
         """Return whether a node is a replica whose response counts towards r."""
         reply = self.answered.get(node)

@@ -14,7 +14,7 @@ from kvnode.core.versions.dvvset import Version
 from kvnode.core.versions.types.counter import COUNTER
 from kvproto.formats.reasons import Reason
 
-_NO_DETAIL = Detail((), (), "", (), (), False, False)
+NO_DETAIL = Detail((), (), "", (), (), False, False)
 
 
 def typed_result(
@@ -23,7 +23,7 @@ def typed_result(
     """Return a read's result with the header that it has asked for, or its wrong-type error."""
     if request.with_header:
         header = COUNTER.state_of(versions).full_header()
-        return result._replace(detail=(result.detail or _NO_DETAIL)._replace(header=header))
+        return result._replace(detail=(result.detail or NO_DETAIL)._replace(header=header))
     if (found := type_in(result.value)) is None:
         return result
     return Failure(

@@ -15,9 +15,17 @@ therefore delay a read, but never fail it.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from kvnode.core.messages.events import Instant, NodeNumber
 from kvnode.core.requests.quorum.replies import ReadReplies
+
+
+class NextStep(NamedTuple):
+    """Whether a read goes on waiting before its weak responses count, and whom it asks now."""
+
+    must_wait: bool
+    ask: Sequence[NodeNumber] = ()
 
 
 class WeakQuorum:
@@ -32,7 +40,7 @@ class WeakQuorum:
         """The replicas whose second response is outstanding."""
         self._has_asked_again = False
 
-    def next_requests(
+    def next_step(
         self,
         replies: ReadReplies,
         r: int,
@@ -40,8 +48,8 @@ class WeakQuorum:
         replicas: Sequence[NodeNumber],
         fallbacks: Callable[[], Sequence[NodeNumber]],
         contacted: Sequence[NodeNumber],
-    ) -> list[NodeNumber] | None:
-        """Return the nodes to ask now, or None once the weak responses may count.
+    ) -> NextStep:
+        """Return what the read does next.
 
         Args:
             replies: The responses so far.
@@ -51,13 +59,14 @@ class WeakQuorum:
             contacted: The nodes that have been asked.
         """
         awaited = [node for node in replicas if not replies.has(node)]
-        if replies.strong + len(awaited) >= r:
-            return [node for node in awaited if node not in contacted]
-        spare = fallbacks()
-        if awaited := awaited + [node for node in spare if not replies.has(node)]:
-            return [node for node in awaited if node not in contacted]
+        spare: Sequence[NodeNumber] = ()
+        if replies.strong + len(awaited) < r:
+            spare = fallbacks()
+            awaited += [node for node in spare if not replies.has(node)]
+        if awaited:
+            return NextStep(must_wait=True, ask=[x for x in awaited if x not in contacted])
         if spare and not self._has_asked_again:
             behind = [node for node in replicas if replies.is_behind(node)]
             self._has_asked_again, self.asked_again = True, {*behind}
-            return behind or None
-        return None if self.asked_again.isdisjoint(replicas) else []
+            return NextStep(must_wait=bool(behind), ask=behind)
+        return NextStep(must_wait=not self.asked_again.isdisjoint(replicas))

@@ -28,6 +28,7 @@ from kvnode.core.keys import partition_of_key
 from kvnode.core.messages.events import ClientGet, ClientWrite, ErrorCode, NodeNumber, PutResult
 from kvnode.core.replica.fallback import Fallback
 from kvnode.core.replica.hints import HintsFull
+from kvnode.core.replica.lost_ranges import LOSS
 from kvnode.core.replica.replica import (
     AppliedWrite,
     RecordLimitExceeded,
@@ -152,6 +153,8 @@ class WriteCoordinator:
             self._forward(origin, write, route, no_space(self._limits))
         elif write.keyspace.max_bytes and (why := limit_refusal(replica, write)):
             self._refuse(origin, write, why)
+        elif replica.proofs.lost.reports and not write.remote and self._may_need_lost(write):
+            self._read_first(origin, write)
         elif (route.can_meet_w and self._ops.reachable >= route.peers) or self._has_quorum(
             origin, write, route, self._ops.nearest(route.counted)
         ):
@@ -167,6 +170,14 @@ class WriteCoordinator:
             else:
                 return applied
         return None
+
+    def _may_need_lost(self, write: ClientWrite) -> bool:
+        """Return whether a write depends on a record that this replica lacks and may have lost."""
+        replica, operation = self._replica, write.operation
+        if not (operation.requires_read or operation.reveals_value) or replica.size_of(write.key):
+            return False
+        is_proven = replica.proofs.is_proven(replica.trees.partition_of(write.key))
+        return is_proven and replica.is_in_lost_range(write.key)
 
     def _diverts(self, origin: int, write: ClientWrite) -> bool:
         """Apply the rules for operations other than puts and deletes. Return True if the write was
@@ -223,6 +234,9 @@ class WriteCoordinator:
     ) -> None:
         """Continue a write after its preceding quorum read. `record` is None if the read failed."""
         operation, now_ms = write.operation, write.moment.at_ms or self._ops.wall_ms
+        if not (record and record.versions) and self._may_need_lost(write):
+            self._refuse(origin, write, (ErrorCode.CORRUPT_DATA, LOSS), Reason.DATA_LOST)
+            return
         if record is None:
             if operation.requires_read:
                 self._refuse(origin, write, _READ_FAILED)
@@ -329,7 +343,7 @@ class WriteCoordinator:
             else:
                 op = self._new_batch(origin, route)
                 op.writes, op.applied = [write], [applied]
-                op.add_fallback(away[0], self._replica.number)
+                op.acks.add_fallback(away[0], self._replica.number)
                 self.replication.start(op)
         return True
 

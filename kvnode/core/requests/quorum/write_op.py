@@ -1,13 +1,13 @@
-"""The state machine that replicates a batch of writes and counts their acknowledgements.
+"""The state machine that replicates a batch of writes, and decides how long to wait for it.
 
 A batch holds writes that arrived together, were applied on this node, and need the same quorum of
 the same replicas. They have consecutive ids and share one state. A single write is a batch of one.
 An event that concerns only some of the writes first splits the batch. So does an event whose
 handling depends on the key, such as choosing a fallback node.
 
-A batch succeeds when w *slots* hold it durably. A slot is a replica together with the fallback
-nodes that were asked in its place. The outcome is `uncertain` if the deadline passes, if w can no
-longer be met, or if only suspected nodes could meet it and they do not respond within a moment.
+A batch succeeds when w slots hold it durably, which `write_acks` counts. The outcome is `uncertain`
+if the deadline passes, if w can no longer be met, or if only suspected nodes could meet it and they
+do not respond within a moment.
 
 The acknowledgement of a fallback node or an unproven replica is *weak*, and counts last: only once
 no healthy replica is left to wait for, or after `WEAK_WAIT_US`. A write is therefore on a strict
@@ -15,11 +15,7 @@ quorum whenever one is possible. A weak quorum also waits for the other fallback
 of them may reach a replica that the coordinator does not (kvnode.core.requests.hint_relay).
 An increment also waits for unreachable replicas if its coordinator has just been cut off.
 
-Invariants:
-- A slot counts once in each quorum (kvnode.core.ring.quorums).
-- An acknowledgement counts only while its node has held the key without interruption, and only
-  until that node reconnects, because it may have come back with another disk.
-- A write in a batch is never reported as `not applied`.
+Invariant: a write in a batch is never reported as `not applied`.
 
 See Dynamo (SOSP 2007), section 4.5, and docs/internals/write-path.md.
 """
@@ -41,10 +37,10 @@ from kvnode.core.messages.events import (
     ReplyReport,
 )
 from kvnode.core.replica.replica import AppliedWrite
-from kvnode.core.ring.quorums import Quorum, Quorums, by_need, lacking, progress
+from kvnode.core.requests.quorum.write_acks import WriteAcks
+from kvnode.core.ring.quorums import Quorums, lacking
 from kvnode.core.versions.dvvset import Record
 from kvproto.formats.reasons import Reason
-from kvproto.formats.replica_answers import ACKNOWLEDGED, PENDING, UNREACHED
 
 _deadline_of = attrgetter("deadline_us")
 
@@ -53,9 +49,8 @@ class WriteOp:
     """A batch of writes that their coordinator has applied and is replicating."""
 
     __slots__ = (
-        "_failed", "_merges", "_merging_at", "_slot_of", "_suspects", "acked", "applied",
-        "awaits_links", "counts_weak", "epoch", "holders", "id", "late_until_us", "origin",
-        "quorums", "returned", "started_us", "weak", "writes",
+        "_suspects", "acks", "applied", "awaits_links", "counts_weak", "epoch", "id",
+        "late_until_us", "origin", "returned", "started_us", "writes",
     )  # fmt: skip
 
     def __init__(
@@ -73,18 +68,10 @@ class WriteOp:
         self.writes: list[ClientWrite] = []
         self.applied: list[AppliedWrite] = []
         self.origin = origin
-        self.holders = holders
-        """The replicas of the batch's keys, including those that are still receiving the
-        partition.
-        """
-        self.quorums = quorums
+        self.acks = WriteAcks(holders, quorums)
         self.started_us = started_us
         self.epoch = epoch
-        """The epoch of the topology that determined `holders`."""
-        self.acked: dict[NodeNumber, int] = {}
-        """The nodes that hold the writes durably, each with its response time in microseconds."""
-        self.weak: tuple[NodeNumber, ...] = ()
-        """The nodes that have sent a weak acknowledgement."""
+        """The epoch of the topology that determined the replicas."""
         self.counts_weak = False
         """Whether the batch has stopped waiting for better acknowledgements than weak ones."""
         self.awaits_links = False
@@ -97,12 +84,12 @@ class WriteOp:
         """When the batch stops waiting for suspected nodes. It is 0 until meeting w depends on
         suspected nodes.
         """
-        self._slot_of: dict[NodeNumber, NodeNumber] = {}
-        """Maps each fallback node to the replica in whose place it stores the write."""
-        self._failed: dict[NodeNumber, ReplyReport] = {}
         self._suspects: dict[NodeNumber, None] = {}
-        self._merges = 0
-        self._merging_at: NodeNumber | None = None
+
+    @property
+    def holders(self) -> Sequence[NodeNumber]:
+        """The replicas of the batch's keys."""
+        return self.acks.holders
 
     @property
     def request(self) -> ClientWrite:
@@ -124,14 +111,9 @@ class WriteOp:
 
     def split(self, count: int) -> WriteOp:
         """Remove the first `count` writes, and return them as a batch in the same state."""
-        # Fallback nodes, failures, suspicions and merges are tracked only for batches of one, which
-        # are never split.
-        assert not (self._slot_of or self._failed or self._suspects or self._merges)
-        head = WriteOp(
-            self.origin, self.holders, self.quorums, started_us=self.started_us, epoch=self.epoch
-        )
-        head.id, head.acked = self.id, self.acked.copy()
-        head.weak, head.counts_weak = self.weak, self.counts_weak
+        assert not self._suspects  # Suspicions are tracked only for batches of one.
+        head = WriteOp(self.origin, (), (), started_us=self.started_us, epoch=self.epoch)
+        head.id, head.acks, head.counts_weak = self.id, self.acks.copy(), self.counts_weak
         head.writes, self.writes = self.writes[:count], self.writes[count:]
         head.applied, self.applied = self.applied[:count], self.applied[count:]
         self.id += count
@@ -139,7 +121,7 @@ class WriteOp:
 
     def messages(self, node: NodeNumber = 0) -> list[ReplicaWrite]:
         """Return the requests to send to a node. They are the same for all replicas."""
-        slot = self._slot_of.get(node, 0)
+        slot = self.acks.fallbacks.get(node, 0)
         return [
             ReplicaWrite(
                 number, write.key, record, write.deadline_us, kind, index, slot,
@@ -150,28 +132,11 @@ class WriteOp:
             )
         ]  # fmt: skip
 
-    # ---- slots ---------------------------------------------------------------------------
-
-    def takes_part(self, node: NodeNumber) -> bool:
-        """Return whether a node was asked to store the writes, as a replica or a fallback node."""
-        return node in self.holders or node in self._slot_of
+    # ---- whom to wait for ----
 
     def is_awaiting(self, node: NodeNumber) -> bool:
-        """Return whether `node` was sent the writes, and has neither acknowledged them nor
-        failed.
-        """
-        return self.takes_part(node) and node not in self.acked and node not in self._failed
-
-    def missing(self) -> list[NodeNumber]:
-        """Return the nodes whose responses are outstanding, in the order in which to ask them."""
-        nodes = (*by_need(self.quorums, self.holders), *self._slot_of)
-        return [node for node in nodes if self.is_awaiting(node)]
-
-    def slot_of(self, node: NodeNumber) -> NodeNumber:
-        """Return the replica that a node represents in the quorum: itself, or for a fallback node,
-        the replica that it replaces.
-        """
-        return self._slot_of.get(node, node)
+        """Return whether a node's response is outstanding."""
+        return self.acks.is_outstanding(node)
 
     def needs_fallback(self, slot: NodeNumber) -> bool:
         """Return whether the replica `slot` needs a (further) fallback node.
@@ -179,119 +144,60 @@ class WriteOp:
         It does unless the replica or one of its fallback nodes has acknowledged the write, or is
         unsuspected and may still do so.
         """
-        return not any(
-            node in self.acked or (self.is_awaiting(node) and node not in self._suspects)
-            for node in self._nodes_in(slot)
-        )
-
-    def add_fallback(self, slot: NodeNumber, node: NodeNumber) -> None:
-        """Record that the fallback node `node` is asked to store the write in place of replica
-        `slot`.
-        """
-        assert not self.takes_part(node)
-        self._slot_of[node] = slot
+        nodes = self.acks.nodes_in(slot)
+        return not any(node in self.acks.acked or self._is_likely(node) for node in nodes)
 
     def depends_on_suspects(self) -> bool:
         """Return whether w can be met only with the help of suspected nodes."""
         likely = [slot for slot in self.holders if not self.needs_fallback(slot)]
-        return lacking(self.quorums, likely) > 0
+        return lacking(self.acks.quorums, likely) > 0
 
-    def _nodes_in(self, slot: NodeNumber) -> list[NodeNumber]:
-        return [slot, *(node for node, filled in self._slot_of.items() if filled == slot)]
+    def is_met(self) -> bool:
+        """Return whether every quorum is met, and no better acknowledgement is worth a wait."""
+        acks = self.acks
+        if not acks.has_quorums():
+            return False
+        if not acks.weak or self.counts_weak:
+            return True
+        slots = [slot for quorum in acks.weak_quorums() for slot in quorum.nodes]
+        return not any(self._is_expected(node) for slot in slots for node in acks.nodes_in(slot))
 
-    # ---- events. Each returns True if the batch has now met its quorum. -------------------
+    def _is_likely(self, node: NodeNumber) -> bool:
+        return self.is_awaiting(node) and node not in self._suspects
+
+    def _is_expected(self, node: NodeNumber) -> bool:
+        if node == self.acks.merging:
+            return not self.acks.has_failed(node)
+        if self.awaits_links and node in self.holders:
+            return self.is_awaiting(node) or self.acks.is_unreached(node)
+        return self._is_likely(node)
+
+    # ---- events after which the quorum may be met, which they return ----
 
     def on_ack(
         self, node: NodeNumber, state: Record | None, now: Instant, *, is_unproven: bool = False
     ) -> bool:
-        """Count a node's acknowledgement, and return whether the write quorum is now met.
-
-        `state` is the node's merged record, if it differs from the record that was sent.
-        """
-        if node in self.acked or not (node in self.holders or node in self._slot_of):
+        """Handle an acknowledgement. `state` is the node's record, if its merge has changed it."""
+        if not self.acks.add_ack(node, now - self.started_us, is_unproven=is_unproven):
             return False
-        self.acked[node] = now - self.started_us
-        self._failed.pop(node, None)
-        if is_unproven or node in self._slot_of:
-            self.weak += (node,)
         if state is not None:
             self.returned += (state,)
         return self.is_met()
 
     def on_merged(self) -> bool:
         """Record that the coordinator has durably merged a record that a replica returned."""
-        self._merges = max(0, self._merges - 1)
+        self.acks.end_merge()
         return self.is_met()
 
     def follow(
         self, holders: Sequence[NodeNumber], quorums: Quorums, lasting: Collection[NodeNumber]
     ) -> bool:
-        """Switch to the key's new replicas, and return whether the write quorum is met.
-
-        The replicas in `lasting` have held the key throughout the write. Only their
-        acknowledgements, and those of their fallback nodes, are kept. All other nodes must be asked
-        again.
-        """
-        if self._merges and self._merging_at is not None:
-            # The coordinator must acknowledge again, after its pending merge.
-            self.acked.pop(self._merging_at, None)
-        self._merges = 0
-        self.holders, self.quorums, self.late_until_us = holders, quorums, 0
-        self._slot_of = {
-            node: slot
-            for node, slot in self._slot_of.items()
-            if slot in lasting and node not in holders and node not in self._failed
-        }
-        counted = {*lasting, *self._slot_of}
-        self.acked = {node: after for node, after in self.acked.items() if node in counted}
-        self._failed, self._suspects = {}, {}
+        """Switch to the key's new replicas, as `WriteAcks.follow` does, and begin to wait again."""
+        self.acks.follow(holders, quorums, lasting)
+        self.late_until_us, self._suspects = 0, {}
         return self.is_met()
 
-    def is_met(self) -> bool:
-        """Return whether the acknowledgements that count complete every quorum."""
-        slots: Collection[NodeNumber] = self.acked
-        if self._merges or self._slot_of:
-            merging = self._merging_at if self._merges else None
-            slots = {self.slot_of(node) for node in slots if node != merging}
-        if lacking(self.quorums, slots):
-            return False
-        if not self.weak or self.counts_weak:
-            return True
-        slots = [slot for quorum in self.weak_quorums() for slot in quorum.nodes]
-        return not any(self._is_expected(node) for slot in slots for node in self._nodes_in(slot))
-
-    def weak_quorums(self) -> list[Quorum]:
-        """Return the quorums that need a weak acknowledgement. All replicas together never do."""
-        merging = self._merging_at if self._merges else None
-        acked = [node for node in self.acked if node != merging]
-        strong = [node for node in acked if node not in self.weak]
-        return [
-            each
-            for each in self.quorums
-            if each.count(strong) < each.needed and each.count(acked) < len(each.nodes)
-        ]
-
-    def _is_expected(self, node: NodeNumber) -> bool:
-        if self._merges and node == self._merging_at:
-            return node not in self._failed
-        if self.awaits_links and node in self.holders:
-            return self.is_awaiting(node) or self._is_unreached(node)
-        return self.is_awaiting(node) and node not in self._suspects
-
-    def _is_unreached(self, node: NodeNumber) -> bool:
-        return node in self._failed and self._failed[node].answer == UNREACHED
-
-    # ---- setbacks ------------------------------------------------------------------------
-
-    def expect_merge(self, coordinator: NodeNumber) -> None:
-        """Stop counting the coordinator towards w until it has durably merged the record that a
-        replica returned.
-
-        Otherwise a crash could make the coordinator forget which versions this write replaces, and
-        an older write could win while that replica is down.
-        """
-        self._merges += 1
-        self._merging_at = coordinator
+    # ---- setbacks ----
 
     def on_suspect(self, node: NodeNumber) -> None:
         """Record that a node is suspected. Its response still counts if it arrives."""
@@ -300,37 +206,26 @@ class WriteOp:
     def discard_ack(self, node: NodeNumber) -> bool:
         """Stop counting a node's acknowledgement, and return whether there was one."""
         self._suspects.pop(node, None)
-        return self.acked.pop(node, None) is not None
+        return self.acks.acked.pop(node, None) is not None
 
     def on_reconnected(self, node: NodeNumber) -> bool:
         """Record that a node has reconnected, and return whether it must be sent the writes."""
-        if is_awaited := self.awaits_links and node in self.holders and self._is_unreached(node):
-            del self._failed[node]
+        is_awaited = self.awaits_links and node in self.holders and self.acks.is_unreached(node)
+        if is_awaited:
+            self.acks.forget_failure(node)
         return self.discard_ack(node) or is_awaited
 
     def on_failure(self, node: NodeNumber, answer: str, now: Instant) -> bool:
         """Record that a node has refused or is unreachable. Return whether w is now impossible."""
         if not self.is_awaiting(node):
             return False
-        self._failed[node] = ReplyReport(node, answer, now - self.started_us)
-        open_slots = [
-            slot
-            for slot in self.holders
-            if any(each not in self._failed for each in self._nodes_in(slot))
-        ]
-        return lacking(self.quorums, open_slots) > 0
+        self.acks.add_failure(ReplyReport(node, answer, now - self.started_us))
+        return self.acks.is_impossible()
 
     def uncertain(self, why: str, now: Instant, reason: Reason = Reason.OTHER) -> Failure:
         """Return the failure of a single write that has not met its quorum."""
-        waited = now - self.started_us
-        count = progress(self.quorums, {self.slot_of(node) for node in self.acked})
-        text = f"write quorum not met: {count} required replicas acknowledged; {why}"
-        replies = tuple(
-            ReplyReport(node, ACKNOWLEDGED, self.acked[node])
-            if node in self.acked
-            else self._failed.get(node, ReplyReport(node, PENDING, waited))
-            for node in (*self.holders, *self._slot_of)
-        )
+        text = f"write quorum not met: {self.acks.progress()} required replicas acknowledged; {why}"
+        replies = self.acks.reports(now - self.started_us)
         return Failure(
             self.request.id, ErrorCode.UNCERTAIN, Outcome.UNCERTAIN, text, 0, replies, reason
         )

@@ -71,6 +71,7 @@ from kvnode.core.messages.scans import (
     SliceRequest,
     SliceResponse,
 )
+from kvnode.core.replica.lost_ranges import LOSS
 from kvnode.core.replica.replica import Replica
 from kvnode.core.requests.latches.requester import Latches
 from kvnode.core.requests.node_order import best_first
@@ -102,6 +103,7 @@ _PERMANENT_ERRORS = (ErrorCode.UNKNOWN_KEYSPACE,)
 fail in the same way.
 """
 _ENDS_AT = attrgetter("ends_at")
+_IS_LOST = attrgetter("is_lost")
 _WEAK_UNTIL = attrgetter("weak_until")
 _new = tuple.__new__  # A page's rows take 12 % less time than with their constructor.
 _DROPPED = "the keyspace was dropped or flushed during the scan"
@@ -483,6 +485,10 @@ class ScanCoordinator:
     def _merge(self, page: ScanPage, part: PagePart) -> None:
         request = page.request
         responses = list(part.responses.values())
+        if not request.accepts_loss and any(map(_IS_LOST, responses)):
+            code, reason = ErrorCode.CORRUPT_DATA, Reason.DATA_LOST
+            part.failure = self._failed(request, code, LOSS, reason=reason)
+            return
         if request.what is ScanDetail.RECORDS:
             self._merge_records(page, part, responses)
             return
@@ -610,6 +616,7 @@ class ScanCoordinator:
                 explain=False,
                 with_header=not is_entry(key),
                 scope=request.scope,
+                accepts_loss=request.accepts_loss,
             )
             self._coordinator.on_get(INTERNAL, get)
 

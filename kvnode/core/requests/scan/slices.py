@@ -98,9 +98,17 @@ class SliceReader:
                 response = response._replace(xor=0)
         if was_behind or self._replica.is_behind:
             response = response._replace(is_behind=True)
+        if self._replica.proofs.lost.reports and self._covers_loss(span, response.place):
+            response = response._replace(is_lost=True)
         if not _is_one_token(span) and (latched := latched_tokens(self._latches, span)):
             response = response._replace(changing=response.changing + latched)
         self._runner.tick.out.send(peer, response, durable=is_dirty)
+
+    def _covers_loss(self, span: KeyRange, place: bytes) -> bool:
+        start, end = span.start, span.end
+        if place:
+            start, end = (place, end) if span.is_reverse else (start, place)
+        return self._replica.proofs.lost.includes(start, end, keyspace_of_head(span.head).decode())
 
     def _is_confirmed_by_trees(self, request: SliceRequest) -> bool:
         """Return whether the hash trees show that the range is the one that the request names."""

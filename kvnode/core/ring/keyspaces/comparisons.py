@@ -12,7 +12,7 @@ of a write, and deletes its data without a handover.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from kvnode.core.keys import Partition
 from kvnode.core.ring.counting import sources_to_catch_up
@@ -35,12 +35,7 @@ def has_compared_enough(
     """
     if number not in topology.holders(partition, keyspace.copies):
         return True
-    current = topology.current_replicas(partition, keyspace.n)
-    needed = len(topology.owner_numbers[partition][: keyspace.n]) - keyspace.w + 1
-    proven = [node for node in current if compared.get(node, False)]
-    if len(proven) >= max(1, needed) and are_met(
-        sources_to_catch_up(topology, keyspace, current, number), proven
-    ):
+    if has_enough_proven(topology, number, partition, keyspace, [*filter(compared.get, compared)]):
         return True
     # Otherwise require an exchange with all other owners. While the new replicas are still being
     # filled, the current owners suffice, because every acknowledged write is on enough of them.
@@ -50,6 +45,22 @@ def has_compared_enough(
     required = (topology.holders if is_handed_over else topology.current_replicas)(partition, n)
     # An expelled owner will return empty, so waiting for it would recover nothing.
     return all(node in compared for node in topology.active(required) if node != number)
+
+
+def has_enough_proven(
+    topology: Topology,
+    number: int,
+    partition: Partition,
+    keyspace: Keyspace,
+    peers: Collection[int],
+) -> bool:
+    """Return whether these proven peers of a node together hold every acknowledged write."""
+    current = topology.current_replicas(partition, keyspace.n)
+    needed = len(topology.owner_numbers[partition][: keyspace.n]) - keyspace.w + 1
+    proven = [node for node in current if node in peers]
+    return len(proven) >= max(1, needed) and are_met(
+        sources_to_catch_up(topology, keyspace, current, number), proven
+    )
 
 
 def without_promotions(

@@ -166,7 +166,7 @@ def store(session: Session, name: bytes, scores: dict[bytes, float]) -> Steps[in
     if scores:
         writes.require_storable(session, name, scores)
     admit_result(session, name, [*scores, *scores])  # The index holds each member again.
-    fill = writes.add(session, name, scores)
+    fill = writes.add(session, name, scores, {})
     return replace_key(session, name, KeyType.SORTED_SET, len(scores), fill)
 
 

@@ -1,7 +1,8 @@
 """Pops and moves, which give each item to one taker although homes and connections can fail.
 
 A pop replaces its item by a claim. The node that has the client's connection releases the claim
-once it has sent the reply. A claim that stays for `pop_in_doubt_ms` is *in doubt*.
+once it has sent the reply, or the client does so itself if it may repeat the pop. A claim that
+stays for `pop_in_doubt_ms` is *in doubt*.
 
 Invariants:
 - An item becomes a claim, and a claim changes, only by a conditional write on its version.
@@ -32,7 +33,14 @@ from kvnode.redis.procedures.steps import (
 from kvnode.redis.protocol.replies import CommandError, Reply, WrongType
 from kvnode.redis.state import list_entries
 from kvnode.redis.state.key_queues import await_turn
-from kvnode.redis.state.list_entries import RETURNING, Claim, Destination, claim_in, item_in
+from kvnode.redis.state.list_entries import (
+    RETURNING,
+    Claim,
+    Destination,
+    claim_in,
+    follows,
+    item_in,
+)
 from kvnode.redis.state.list_memory import Taker
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.homes import Procedure, call_home, home_procedure
@@ -43,6 +51,8 @@ from kvproto.formats.conditional import Action, Condition, ConditionalRequest, V
 from kvproto.formats.expiry import NEVER
 from kvproto.formats.timestamps import ms_of_hlc
 
+POP_ITEMS_MAX = 10_000
+"""The most items that one pop takes, whatever its count."""
 POP_BYTES_MAX = 8 << 20
 """A pop with a count takes no further items once it has this many bytes."""
 _RESOLVED_AT_ONCE = 32
@@ -128,17 +138,22 @@ def pop(
     return Popped(taken)
 
 
-def earlier_claims(home: HomeList, command: bytes, is_right: bool) -> Steps[list[Taken]]:
-    """Return the claims of a command's earlier attempts, and renew them so that they stay its own.
+def earlier_claims(home: HomeList, command: bytes, is_right: bool, most: int) -> Steps[list[Taken]]:
+    """Take over at most `most` claims of a command's earlier attempts, and return them.
+
+    Further ones are from attempts that overlapped, and become due later.
 
     Raises:
         CommandError: A request failed.
     """
-    names = [name for name, known in home.memory.claims.items() if known.command == command]
-    taken = []
+    names = [name for name, known in home.memory.claims.items() if follows(command, known.command)]
+    taken: list[Taken] = []
     for name in sorted(names, reverse=is_right):
+        if len(taken) == most:
+            break
         version, claim = yield from _confirm(home, name)
-        if claim is not None and claim.command == command:
+        if claim is not None and follows(command, claim.command):
+            claim = claim._replace(command=command)
             call = replacing(home.session, home.key.key, name, version, claim.encoded())
             seen: Decision = yield from execute(call)
             if seen.verdict is Verdict.WON:
@@ -172,11 +187,16 @@ def _reserve(home: HomeList, is_right: bool, count: int) -> Steps[list[tuple[byt
     return me.items or []
 
 
+def scanned_for(count: int) -> int:
+    """Return how many items a pop of `count` items reads at once."""
+    # One more item shows whether the stretch ends here, which saves the next pop a scan.
+    return min(count, REQUESTS_PER_STEP) + 1
+
+
 def _serve(home: HomeList, is_right: bool, takers: list[Taker]) -> Steps[None]:
     wanted = min(sum([each.count for each in takers]), REQUESTS_PER_STEP)
     with home.walk(is_right) as walk:
-        # One more item shows whether the stretch ends here, which saves the next pop a scan.
-        items = (yield from walk.next(wanted + 1))[:wanted]
+        items = (yield from walk.next(scanned_for(wanted)))[:wanted]
         for item in items:
             home.memory.begin_removal(item.name)
         if items:

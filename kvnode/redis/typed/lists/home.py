@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -24,12 +24,14 @@ from kvnode.redis.state.list_entries import FIRST, LAST, after, offset_of
 from kvnode.redis.state.list_memory import ListMemory, Watch
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.blocking import announce
-from kvnode.redis.typed.keys import Member, Span, TypedKey
+from kvnode.redis.typed.keys import Member, Page, Span, TypedKey
 from kvnode.redis.typed.lists import passes
 from kvnode.redis.typed.summaries import SCANNED_MEMBERS, Inquiry
 from kvnode.redis.values.headers import header_write, retire
 from kvnode.redis.values.stored import generation_of
 from kvnode.runtime.clients.requests import Request
+from kvproto.formats.reasons import Reason
+from kvproto.policy.command_retries import CALL_ID_BYTES
 
 STILL_COUNTING = "the list has a new home, which is still counting its items: try again"
 _MARK_TICKS = 64
@@ -46,6 +48,15 @@ class Route(NamedTuple):
     skip: int
 
 
+class _EarlyPage(NamedTuple):
+    """The first page of a walk, which was read together with the header."""
+
+    span: Span
+    page: Page
+    watch: Watch
+    passed_ms: int
+
+
 class HomeList:
     """A list, as one command sees it at the list's home. `open` must run before any other step."""
 
@@ -54,6 +65,7 @@ class HomeList:
         self._new_key = partial(TypedKey, session, key, KeyType.LIST, writes=writes)
         self.key = self._new_key()
         self._keeps_its_time = bool(session.moment.at_ms) and not writes
+        self._early: _EarlyPage | None = None
 
     # ---- opening ---------------------------------------------------------------------------
 
@@ -82,8 +94,23 @@ class HomeList:
             yield from self._update_memory(is_probe)
         return results
 
+    def open_at_end(self, is_right: bool, wanted: int, cleanup: ExitStack) -> Steps[None]:
+        """Do as `open`, and also read the first `wanted` items of a walk from one end.
+
+        They are read only if no other command is using the items. They stay usable until
+        `cleanup` is closed.
+        """
+        memory, passed_ms = self.memory, self.memory.passed_ms
+        stretch = memory.stretches.beyond(LAST if is_right else FIRST, is_right)
+        if stretch is None or not memory.is_counted or memory.in_flight or memory.watches:
+            yield from self.open()
+            return
+        span, watch = Span(FIRST, *stretch, is_right), cleanup.enter_context(memory.watch())
+        (result,) = yield from self.open([self.key.scan(span, wanted)])
+        self._early = _EarlyPage(span, self.key.page_in(result), watch, passed_ms)
+
     def count_alone(self) -> Steps[None]:
-        """Use a memory of this command's own, because a later one has found the list expired.
+        """Use a memory of this command's own, because the list's own does not fit it.
 
         Raises:
             CommandError: A read failed.
@@ -152,11 +179,17 @@ class HomeList:
         if not key.has_type:
             memory.created = key.header.created  # Another home would have to create the key.
         elif not is_probe:
+            before = memory.created
             memory.created = key.header.created + self.host.random.randint(1, _MARK_TICKS)
             key.header = key.header._replace(created=memory.created)
             write = header_write(self.session, key.key, key.header)
-            with suppress(CommandError):  # The previous home then relies on its passes.
+            try:
                 yield from execute(write._replace(generation=memory.generation))
+            except CommandError as error:
+                # After any other failure, the previous home relies on its passes.
+                if error.reason is Reason.ATTEMPT_EXPIRED:
+                    memory.created = before  # The next command takes the list over again.
+                    raise
 
     def _await_count(self, is_probe: bool) -> Steps[None]:
         memory = self.memory
@@ -165,7 +198,13 @@ class HomeList:
             passes.start_pass(self.session, self.key.key, memory)
             yield from self._await_pass()
             if memory.pass_error is not None and not memory.is_counted:
-                raise memory.pass_error
+                is_lost = memory.pass_error.reason is Reason.DATA_LOST
+                if is_lost and self.session.moment.accepts_loss:
+                    return  # A push needs no count.
+                if not self.session.terms.r:
+                    raise memory.pass_error
+                yield from self.count_alone()  # A pass needs the keyspace's r, unlike this read.
+                return
             if self.host.wall_ms() >= ends_ms:
                 return
 
@@ -180,6 +219,15 @@ class HomeList:
         """Return a walk over the items that the list has now, from its right end or `start`."""
         with self.memory.watch() as watch:
             yield Walk(self, watch, is_reverse, start)
+
+    def page(self, span: Span, limit: int, cursor: bytes) -> Steps[Page]:
+        """Return a page of a walk. It is the one of `open_at_end` if that is still current."""
+        early, self._early, memory = self._early, None, self.memory
+        if early is not None and early.span == span and not early.watch.changed:
+            has_had_pass = memory.passing is not None or memory.passed_ms != early.passed_ms
+            if not has_had_pass:
+                return early.page
+        return (yield from self.key.page(span, limit, cursor))
 
     def route(self, index: int, left: int, right: int) -> Steps[Route]:
         """Return the shortest walk to some consecutive items.
@@ -202,6 +250,14 @@ class HomeList:
     def turn(self) -> AbstractContextManager[asyncio.Event]:
         """Join the commands that choose items to remove, which do so one at a time."""
         return self.host.key_queues.join((self.session.keyspace, self.key.key, FIRST))
+
+    def turn_within_call(self, command: bytes) -> AbstractContextManager[asyncio.Event]:
+        """Join the commands that make or end the claims of one call, which do so one at a time.
+
+        A retry would otherwise miss an item that an earlier attempt is just claiming or returning.
+        """
+        name = self.session.keyspace, self.key.key, command[:CALL_ID_BYTES]
+        return self.host.key_queues.join(name)
 
     # ---- writing ---------------------------------------------------------------------------
 
@@ -271,15 +327,13 @@ class HomeList:
         announce(self.session, self.key.key)
 
     def create(self) -> Steps[None]:
-        """Give the header its type, unless it has it. This must precede the write of an item."""
+        """Do as `TypedKey.create`, and keep the memory in step."""
         key, memory = self.key, self.memory
         if key.has_type and key.header.created <= memory.retired:
             key.header, key.has_type = key.header.retire(key.stamp, key.now_ms), False
-        if key.has_type:
-            return
-        if key.stamp <= memory.retired:
+        if not key.has_type and key.stamp <= memory.retired:
             key.stamp_after(memory.retired)
-        if key.header.created <= memory.created:
+        if not key.has_type and key.header.created <= memory.created:
             memory.created = max(memory.created, key.stamp)
         yield from key.create()
 
@@ -321,7 +375,7 @@ class Walk:
                 self._place = stretch[self._is_reverse]
             span, items, began_ms = self._span, list[Member](), home.host.wall_ms()
             while not items:
-                members, self._cursor = yield from home.key.page(span, limit, self._cursor)
+                members, self._cursor = yield from home.page(span, limit, self._cursor)
                 items = passes.items_among(home.session, memory, members, self._watch)
                 if items or not self._cursor:
                     break

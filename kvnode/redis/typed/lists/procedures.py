@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import wraps
 from typing import NamedTuple
 
@@ -29,21 +30,29 @@ from kvproto.formats.conditional import Verdict
 from kvproto.formats.reasons import Reason
 
 _Body = Callable[[HomeList, list[bytes]], Steps[Reply]]
+_Opening = Callable[[HomeList, list[bytes], ExitStack], Steps[None]]
 _ATTEMPTS_MAX = 8
 _FIRST_SEARCH_ITEMS = 16
 
 
+def _open(home: HomeList, arguments: list[bytes], cleanup: ExitStack) -> Steps[None]:
+    yield from home.open()
+
+
 def _on_list(
-    *, writes: bool, repeatable: bool = False, needs_count: bool = True
+    *, writes: bool, repeatable: bool = False, needs_count: bool = True, opening: _Opening = _open
 ) -> Callable[[_Body], Procedure]:
-    """Return a decorator that makes a home procedure of a function of an opened list."""
+    """Return a decorator that makes a home procedure of a function of an opened list.
+
+    `opening` opens the list. What it adds to the stack is closed when the procedure ends.
+    """
 
     def register(body: _Body) -> Procedure:
         @wraps(body)
         def procedure(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Reply]:
-            with session.host.lists.use(session.keyspace, key) as memory:
+            with session.host.lists.use(session.keyspace, key) as memory, ExitStack() as cleanup:
                 home = HomeList(session, key, memory, writes=writes)
-                yield from home.open()
+                yield from opening(home, arguments, cleanup)
                 if needs_count:
                     yield from claims.resolve_claims(home)
                     home.require_counted()
@@ -274,24 +283,38 @@ def list_set(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
 # ---- removing --------------------------------------------------------------------------------
 
 
-@_on_list(writes=True, repeatable=True)
+def _open_for_pop(home: HomeList, arguments: list[bytes], cleanup: ExitStack) -> Steps[None]:
+    command, is_right, count = arguments[0], bool(arguments[1]), int(arguments[2])
+    yield from await_turn(cleanup.enter_context(home.turn_within_call(command)))
+    yield from home.open_at_end(is_right, claims.scanned_for(count), cleanup)
+
+
+@_on_list(writes=True, repeatable=True, opening=_open_for_pop)
 def list_pop(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Claim items at one end. Return them, and the arguments that release their claims."""
     command, is_right, count = arguments[0], bool(arguments[1]), int(arguments[2])
-    taken = yield from claims.earlier_claims(home, command, is_right)
+    taken = yield from claims.earlier_claims(home, command, is_right, count)
     taken = taken or (yield from _claim_items(home, [command] * count, is_right)).taken
     if taken:
         yield from home.after_removal()
     return [[each.claim.item for each in taken], claims.release_arguments(taken)]
 
 
-@_on_list(writes=True)
+def _open_for_pops(home: HomeList, arguments: list[bytes], cleanup: ExitStack) -> Steps[None]:
+    is_right, commands = bool(arguments[0]), arguments[1:]
+    for command in commands:  # A first attempt has no earlier one to wait for.
+        cleanup.enter_context(home.turn_within_call(command))
+    yield from home.open_at_end(is_right, claims.scanned_for(len(commands)), cleanup)
+
+
+@_on_list(writes=True, opening=_open_for_pops)
 def list_pop_each(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Make the first attempts of several single pops. The arguments are the end and their ids.
 
     The reply has the ids that were served, the two lists of `list_pop`, and the flags of `Popped`.
     """
-    taken, is_empty, is_uncertain = yield from _claim_items(home, arguments[1:], bool(arguments[0]))
+    is_right, commands = bool(arguments[0]), arguments[1:]
+    taken, is_empty, is_uncertain = yield from _claim_items(home, commands, is_right)
     if taken:
         yield from home.after_removal()
     commands, items = [each.claim.command for each in taken], [each.claim.item for each in taken]
@@ -315,7 +338,10 @@ def _claim_items(home: HomeList, commands: list[bytes], is_right: bool) -> Steps
 def list_give_back(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Turn claims into items again, because their reply was never sent."""
     for name, version in zip(arguments[::2], map(int, arguments[1::2]), strict=True):
-        yield from claims.give_back(home, name, version)
+        known = home.memory.claims.get(name)
+        with home.turn_within_call(known.command if known else name) as turn:
+            yield from await_turn(turn)
+            yield from claims.give_back(home, name, version)
     return None
 
 
@@ -323,13 +349,12 @@ def list_give_back(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
 def list_move(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Claim an item at one end, and put it at one end of a list. Reply as `list_pop` does."""
     command, is_right, key, is_to_right = arguments
-    taken = yield from claims.earlier_claims(home, command, bool(is_right))
+    taken = yield from claims.earlier_claims(home, command, bool(is_right), 1)
     if not taken and home.memory.length:
         destination = yield from claims.destination_in(home, key, bool(is_to_right))
         taken = (yield from claims.pop(home, [command], bool(is_right), destination)).taken
     if not taken:
         return [[], []]
-    del taken[1:]  # The other claims are from attempts that overlapped, and become due later.
     try:
         yield from claims.deliver(home, taken[0])
     except CommandError as error:

@@ -17,15 +17,20 @@ from typing import Any
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.replies import CommandError
-from kvnode.redis.state.list_entries import COMMAND_ID_BYTES
+from kvnode.redis.state.list_entries import COMMAND_ID_BYTES, command_id
 from kvnode.redis.state.session import Host, Session, node_session
 from kvnode.redis.state.shared_calls import ALONE, Alone, Share, next_pass
+from kvnode.redis.state.terms import Attempt, Terms
 from kvnode.redis.typed.homes import Procedure, call_home
 from kvnode.redis.typed.lists import claims, procedures
+from kvnode.redis.values.attempts import under_terms
 from kvnode.redis.values.wholes import as_whole, new_moment
+from kvproto.formats.reasons import Reason
 
 Items = tuple[list[bytes], list[bytes]]
 """The items that a command has taken, and the arguments that end their claims."""
+_Pop = tuple[bytes, Attempt | None]
+"""The command id of a pop that has joined a shared call, and its attempt."""
 
 _HOLD_S = 0.1
 """The longest time for which pops wait for the shared call before theirs."""
@@ -39,11 +44,17 @@ def pop(session: Session, key: bytes, end: bytes, count: int) -> Steps[Items]:
     """
     host, caller = session.host, session.caller
     failure: CommandError | None = None
-    command = host.random.randbytes(COMMAND_ID_BYTES)
-    # A shared call runs at the keyspace's level, in this node's region, and in the present.
-    if count == 1 and not (caller.consistency or caller.region or session.moment.at_ms):
+    if (attempt := session.terms.identified) is None:
+        command = host.random.randbytes(COMMAND_ID_BYTES)
+    else:
+        command = command_id(attempt.call_id, attempt.number)
+    # A shared call runs at the keyspace's level, in this node's region, and in the present. It does
+    # not look for earlier claims.
+    is_special = caller.consistency or caller.region or session.moment.at_ms
+    if count == 1 and not (is_special or session.terms.is_retry):
         name = session.keyspace, key, end
-        share: Share[bytes, Items | CommandError] = host.shared_calls.join(name, command)
+        share: Share[_Pop, Items | CommandError]
+        share = host.shared_calls.join(name, (command, attempt))
         if share.is_first:  # The call serves several callers, so it runs as the node.
             lead = share.lead(partial(_pop_together, host, *name))
             host.spawn(host.shared_calls.after_previous(name, lead, _HOLD_S))
@@ -70,10 +81,10 @@ def release(host: Host, keyspace: str, key: bytes, held: list[bytes]) -> Steps[N
         yield from run([held])
         return
     share = host.shared_calls.join((keyspace, key), held)
-    if share.is_first:  # The others do not wait, because a release has no result.
+    if share.is_first:
         yield next_pass()
         yield from share.lead(run)
-        yield from share.result()
+    yield from share.result()
 
 
 def give_back(host: Host, keyspace: str, key: bytes, held: list[bytes]) -> Steps[None]:
@@ -114,18 +125,20 @@ def _release_together(
 
 
 def _pop_together(
-    host: Host, keyspace: str, key: bytes, end: bytes, commands: list[bytes]
+    host: Host, keyspace: str, key: bytes, end: bytes, pops: list[_Pop]
 ) -> Steps[list[Items | CommandError | Alone]]:
     """Pop one item for each command id, in one call of the home."""
+    commands = [command for command, _ in pops]
     older = host.node.peer_levels.lacking(FeatureLevel.SHARED_POPS, host.node.topology.members)
     if len(commands) == 1 or older:
         return [ALONE] * len(commands)
     session, moment = node_session(host, keyspace), new_moment(host, stops_time=False)
+    session.terms = Terms(companions=tuple(attempt for _, attempt in pops if attempt))
     call = call_home(session, key, procedures.list_pop_each, [end, *commands])
     try:
-        reply: Any = yield from as_whole(session, moment, call)
+        reply: Any = yield from under_terms(session, as_whole(session, moment, call))
     except CommandError as error:
-        return [error] * len(commands)
+        return [ALONE if error.reason is Reason.ATTEMPT_EXPIRED else error] * len(commands)
     served, items, held, is_empty, is_uncertain = reply
     taken = {each: ([items[at]], held[2 * at : 2 * at + 2]) for at, each in enumerate(served)}
     others: Items | CommandError | Alone = ([], []) if is_empty else ALONE

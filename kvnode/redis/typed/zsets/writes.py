@@ -9,6 +9,7 @@ Invariants:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
@@ -19,7 +20,7 @@ from kvnode.redis.procedures.steps import Steps, as_node, error_of, write_all
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.blocking import announce
-from kvnode.redis.typed.keys import MEMBERS_PER_STEP, TypedKey
+from kvnode.redis.typed.keys import MEMBERS_PER_STEP, Attempts, Member, TypedKey
 from kvnode.redis.typed.member_writes import after_write, in_groups
 from kvnode.redis.typed.zsets.bounds import BOUNDS, is_narrowing_due, narrow, widening
 from kvnode.redis.typed.zsets.layout import (
@@ -31,9 +32,11 @@ from kvnode.redis.typed.zsets.layout import (
 )
 from kvnode.redis.typed.zsets.reads import IndexReader, Selection
 from kvnode.redis.values.access import for_writer
+from kvnode.redis.values.rewrites import Guess
 from kvnode.redis.values.stored import Update
 from kvnode.runtime.clients.requests import Request
 from kvproto.formats.expiry import NEVER
+from kvproto.policy.command_retries import score_text
 
 Rescore = Callable[[float | None], float | None]
 """Gets a member's score, or None if it is absent, and returns the score that it should have."""
@@ -45,28 +48,44 @@ def require_storable(session: Session, name: bytes, members: Iterable[bytes]) ->
     TypedKey(session, name, KeyType.SORTED_SET).require_storable(b"", longest.value)
 
 
-def add(session: Session, name: bytes, scores: Mapping[bytes, float]) -> Steps[list[float | None]]:
+def add(
+    session: Session, name: bytes, scores: Mapping[bytes, float], attempts: Attempts
+) -> Steps[list[float | None]]:
     """Give members their scores with plain writes, and return the scores that they had.
+
+    That score is NaN if an earlier attempt has replaced it.
 
     Raises:
         CommandError: The key has another type, or a request failed.
     """
 
     def write(group: Sequence[bytes]) -> Steps[list[float | None]]:
-        key = TypedKey(session, name, KeyType.SORTED_SET, writes=True)
+        by_name = {member_name(each): attempts[each] for each in group if each in attempts}
+        key = TypedKey(session, name, KeyType.SORTED_SET, writes=True, attempts=by_name)
         # A member that seems to need no change is written too, because a hint may hold another.
         values = {member_name(each): Scored(scores[each], each).value for each in group}
         found = yield from key.open(list(values))
-        yield from key.create()
-        stamp, entries = key.stamp, [entry_of(*pair) for pair in values.items()]
-        further = yield from _write_in_order(key, entries, values, stamp)
+        entries = {each: entry_of(each, value) for each, value in key.still_needed(values).items()}
+        # An earlier attempt has written a member only after its index entry.
+        new = {each: entry for each, entry in entries.items() if not key.earlier_write(each)}
+        if new:
+            yield from key.create()
+        stamp = key.stamp
+        members = key.still_needed(values)
+        further = yield from _write_in_order(key, new.values(), members, stamp, [*entries.values()])
         announce(session, name)
-        old = [each and entry_of(each.name, each.value) for each in found]
-        stale = [each for each, new in zip(old, entries, strict=True) if each and each != new]
+        old = {x.name: entry_of(x.name, x.value) for x in found if x and x.name in new}
+        stale = [entry for each, entry in old.items() if entry != new[each]]
         yield from _finish(further + [key.writing(each, None, stamp) for each in stale])
-        return [None if each is None else score_in(each.value) for each in found]
+        return [_score_before(key, *pair) for pair in zip(values, found, strict=True)]
 
     return [score for group in (yield from in_groups(list(scores), write)) for score in group]
+
+
+def _score_before(key: TypedKey, name: bytes, found: Member | None) -> float | None:
+    if not key.existed(name, found):
+        return None
+    return math.nan if found is None or key.earlier_write(name) else score_in(found.value)
 
 
 def remove(session: Session, name: bytes, members: Sequence[bytes]) -> Steps[int]:
@@ -75,20 +94,27 @@ def remove(session: Session, name: bytes, members: Sequence[bytes]) -> Steps[int
     Raises:
         CommandError: The key has another type, or a request failed.
     """
-    key = TypedKey(session, name, KeyType.SORTED_SET)
+    key, attempt = TypedKey(session, name, KeyType.SORTED_SET), session.terms.identified
     entries: list[bytes] = []
 
     def write(group: Sequence[bytes]) -> Steps[int]:
         nonlocal key, entries
-        key = TypedKey(session, name, KeyType.SORTED_SET, writes=True)
         names = [member_name(each) for each in group]
-        found = [scored(each).entry for each in (yield from key.open(names)) if each]
-        yield from _delete(key, names, found)
-        entries = found or entries
-        return len(found)
+        attempts = dict.fromkeys(names, attempt) if attempt else {}
+        key = TypedKey(session, name, KeyType.SORTED_SET, writes=True, attempts=attempts)
+        key.as_shown = lambda value: score_text(score_in(value))
+        found = yield from key.open(names)
+        old = [scored(each).entry for each in found if each and not key.earlier_write(each.name)]
+        yield from key.renew()
+        yield from _delete(key, [*key.still_needed(dict.fromkeys(names))], old)
+        entries = old or entries
+        return sum(map(key.existed, names, found))
 
-    if removed := sum((yield from in_groups(members, write))):
+    removed = sum((yield from in_groups(members, write)))
+    if entries:
         yield from after_removal(key, removed, max(entries), is_from_top=False)
+    elif session.terms.is_retry:  # An earlier attempt may have removed the last member.
+        yield from key.after_removal()
     return removed
 
 
@@ -112,6 +138,8 @@ def remove_selected(reader: IndexReader, selection: Selection) -> Steps[int]:
         return found
 
     if not (found := (yield from remove_some(reader, selection))):
+        if session.terms.is_retry:  # An earlier attempt may have removed the last member.
+            yield from reader.key.after_removal()
         return 0
     removed, last = len(found), found[-1]
     while len(found) == MEMBERS_PER_STEP and removed != selection.limit:
@@ -126,7 +154,7 @@ def remove_selected(reader: IndexReader, selection: Selection) -> Steps[int]:
 
 
 def rescore(
-    key: TypedKey, member: bytes, decide: Rescore
+    key: TypedKey, member: bytes, decide: Rescore, guess: Guess | None = None
 ) -> Steps[tuple[float | None, float | None]]:
     """Change or remove one member by a conditional write. Return its scores before and after.
 
@@ -134,6 +162,7 @@ def rescore(
         key: Opened for writing.
         member: The member.
         decide: It runs again after a conflict.
+        guess: The member's value, if the command has just read it.
 
     Raises:
         CommandError: `decide` raised it, the write failed, or its outcome is unknown.
@@ -156,21 +185,42 @@ def rescore(
         yield from write_all([key.writing(entry, b"", key.stamp)])
         return Update(value, NEVER)
 
-    if not (yield from key.rewrite(name, plan, versions.append)):
+    if not (yield from key.rewrite(name, plan, versions.append, guess)):
         return before, after
     # Paxos has chosen the member's timestamp. Its index entry must get that one too, or a delete
     # with a timestamp between the two would remove only the index entry.
     stamp = versions[0] if versions else key.stamp
     if before is not None:
         written[Scored(before, member).entry] = None
-    writes: list[Request] = []
-    if after is not None:
-        del written[entry := Scored(after, member).entry]
-        with after_write("the member was stored, but its index entry is not confirmed"):
-            writes = yield from _write_and_read_bounds(key, {entry: b""}, stamp, [entry])
-        announce(key.session, key.key)
-    yield from _finish(writes + [key.writing(each, None, stamp) for each in written])
+    if after is None:
+        yield from _finish([key.writing(each, None, stamp) for each in written])
+        return before, after
+    del written[entry := Scored(after, member).entry]
+    with after_write("the member was stored, but its index entry is not confirmed"):
+        further = yield from _write_and_read_bounds(key, {entry: b""}, stamp, [entry], written)
+    announce(key.session, key.key)
+    yield from _finish(further)
     return before, after
+
+
+def finish_earlier_rescore(
+    key: TypedKey, member: bytes, *, is_increment: bool
+) -> Steps[tuple[bool, float | None]]:
+    """Return whether an earlier attempt's `rescore` has succeeded, and if so the score by now.
+
+    Raises:
+        CommandError: A request failed.
+    """
+    name = member_name(member)
+    if (earlier := (yield from key.earlier_rewrite(name, is_increment=is_increment))) is None:
+        return False, None
+    value, version = earlier
+    if value is None:
+        return True, None
+    entry = entry_of(name, value)  # That attempt may have ended before it stamped the entry.
+    yield from _finish((yield from _write_and_read_bounds(key, {entry: b""}, version, [entry])))
+    announce(key.session, key.key)
+    return True, score_in(value)
 
 
 def after_removal(key: TypedKey, removed: int, last: bytes, *, is_from_top: bool) -> Steps[None]:
@@ -182,21 +232,28 @@ def after_removal(key: TypedKey, removed: int, last: bytes, *, is_from_top: bool
 
 
 def _write_in_order(
-    key: TypedKey, entries: list[bytes], values: Mapping[bytes, bytes], stamp: int
-) -> Steps[list[Request]]:
-    """Write index entries and then their members. Return any write that the bounds need."""
-    yield from write_all([key.writing(each, b"", stamp) for each in entries])
+    key: TypedKey, new: Iterable[bytes], values: Mapping[bytes, bytes], stamp: int,
+    entries: list[bytes],
+) -> Steps[list[Request]]:  # fmt: skip
+    """Write the `new` index entries, and then do as `_write_and_read_bounds`."""
+    yield from write_all([key.writing(each, b"", stamp) for each in new])
     return (yield from _write_and_read_bounds(key, values, stamp, entries))
 
 
 def _write_and_read_bounds(
-    key: TypedKey, values: Mapping[bytes, bytes], stamp: int, entries: list[bytes]
-) -> Steps[list[Request]]:
-    """Store entries, and return the write that deletes the bounds if they exclude `entries`."""
+    key: TypedKey, values: Mapping[bytes, bytes], stamp: int, entries: list[bytes],
+    stale: Iterable[bytes] = (),
+) -> Steps[list[Request]]:  # fmt: skip
+    """Store entries, and return the write that deletes the bounds if they exclude `entries`.
+
+    The `stale` index entries are deleted in the same step, as by `_finish`.
+    """
     writes = [key.writing(name, value, stamp) for name, value in values.items()]
+    deletes = [key.writing(each, None, stamp) for each in stale]
     # The caller has opened the key for writing, but need not have the right to read it.
-    step = _try([*writes, *key.reads([BOUNDS])])
-    *results, bounds = yield from for_writer(key.session, (key.key,), step)
+    step = _try([*writes, *deletes, *key.reads([BOUNDS])])
+    responses = yield from for_writer(key.session, (key.key,), step)
+    results, bounds = responses[: len(writes)], responses[-1]
     if failures := [each for each in results if type(each) is Failure]:
         error = error_of(max(failures, key=lambda failure: failure.outcome))
         if len(failures) == len(results):

@@ -183,7 +183,8 @@ def _unreachable(cluster: ClusterSnapshot) -> Iterator[Finding]:
             continue
         todo = (
             "Its process may be frozen or starved of CPU time, or the network may be stalled. "
-            "Search its log for `ailment`. If this continues, restart the node."
+            "Search its log for `ailment`, which marks a problem that the node has noticed itself, "
+            "such as a slow disk. If this continues, restart the node."
         )
         yield Finding(Urgency.SOON, f"{member.id} is not responding", todo)
     for member in cluster.members_in(UNHEARD):
@@ -233,7 +234,9 @@ def _refusing(cluster: ClusterSnapshot) -> Iterator[Finding]:
 def _ailments(cluster: ClusterSnapshot) -> Iterator[Finding]:
     unproven = cluster.members_in("unproven", "starting")
     for kind, node, what, todo in ailments.describe([x.status for x in cluster.living.values()]):
-        if kind != ailments.CATCHING_UP:
+        if kind == ailments.LOST_DATA:
+            yield Finding(Urgency.NOW, what.replace("the", "The", 1), todo)
+        elif kind != ailments.CATCHING_UP:
             yield Finding(Urgency.SOON, what, todo)
         elif all(node != member.id for member in unproven):  # Those share one notice.
             yield Finding(Urgency.NONE, what, todo)

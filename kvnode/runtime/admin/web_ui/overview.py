@@ -256,6 +256,7 @@ def _node(cluster: ClusterSnapshot, member: Member) -> Json:
         "version": status.version,
         "records": status.records,
         "bytes": status.bytes,
+        "reclaimable_bytes": status.reclaimable_bytes,
         "free_bytes": status.free_bytes,
         "load": round(work.busy, 3) if work.seconds else None,
         "per_s": round(answered / max(work.seconds, 1e-3), 1),

@@ -11,7 +11,7 @@ from functools import partial
 from unittest.mock import patch
 
 from kvnode.core.messages.events import ReplicaRead
-from kvnode.redis.isolation import watching
+from kvnode.redis.isolation import key_states
 from tests.sim.bugs.planted import history
 from tests.sim.checks.typed_queues import MOVED
 from tests.sim.scenarios.stage import is_exchange, is_handoff, is_write
@@ -338,7 +338,8 @@ def job_is_written_slowly_and_then_queued():
 
 
 @finds("reads not repeated")
-@patch.object(watching, "COMPARED_MEMBERS", 0)  # All members are in the middle of the key.
+@patch.object(key_states, "PLACES", {})
+@patch.object(key_states, "COMPARED_MEMBERS", 0)  # All members are in the middle of the key.
 def two_transactions_watch_one_key():
     stage = TypedStage()
     stage.workloads.transact(1, "first", KEY, "&shared")

@@ -6,6 +6,8 @@ from kvnode.cli.cluster import local, starting
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.cli.cluster.node_files import LocalNode
 from kvnode.runtime.settings.config import default_config
+from kvproto.transport import ready_probe
+from kvproto.transport.ready_probe import ReadyResponse
 
 
 class Clock:
@@ -22,10 +24,11 @@ class Clock:
 def test_only_many_nodes_may_take_long_to_reach_each_other(count, failed, tmp_path, monkeypatch):
     """The nodes reject requests for 20 s, and are ready after 60 s."""
     cluster, clock = LocalCluster.create(tmp_path / "data", default_config(count, 20_000)), Clock()
-    for module in (local, starting):
+    for module in (local, starting, ready_probe):
         monkeypatch.setattr(module, "time", clock)
+    monkeypatch.setattr(ready_probe, "monotonic", clock.monotonic)
     monkeypatch.setattr(LocalNode, "process", lambda _: object())
-    monkeypatch.setattr(LocalNode, "probe", lambda _: (clock.now > 20, "", 0))
+    monkeypatch.setattr(LocalNode, "probe", lambda _: ReadyResponse(clock.now > 20, ""))
     monkeypatch.setattr(LocalNode, "why_not_ready", lambda _: "" if clock.now > 60 else "no links")
     monkeypatch.setattr(LocalCluster, "_refusals", lambda _, nodes: {x.id: "new" for x in nodes})
 

@@ -46,11 +46,12 @@ def test_status_shows_the_report_of_a_running_node(run: Run, cluster: LocalClust
     assert shown["epoch"] == 2
     assert shown["nodes"][1] == {
         "id": "n2", "address": cluster.nodes["n2"].address, "pid": 4242, "state": "up", "why": None,
-        "epoch": 2, "records": 12_345, "bytes": 2_000_000, "open_conflicts": 0,
+        "epoch": 2, "records": 12_345, "bytes": 2_000_000, "reclaimable_bytes": 0,
+        "open_conflicts": 0,
         "pending_hints": 1_200, "unproven_partitions": 7,
         "incarnation": "00000000000000ff", "version": "0.1", "peers": {"n9": "down"},
         "ailments": [], "why_not_ready": None,
-        "failed_jobs": [],
+        "failed_jobs": [], "scrub": None,
     }  # fmt: skip
     assert table.splitlines()[2].split("\t") == [
         "n2", cluster.nodes["n2"].address, "4242", "up", "2", "12,345", "2.0 MB", "0", "1,200", "7",

@@ -36,11 +36,13 @@ def copy_from_failing_source(monkeypatch, scan, *, failovers, has_info=True):
     def write(commands):
         for name, key, *members in commands:
             stored[key] = [] if name == "DEL" else sorted(stored[key] + members)
+        return []
 
     monkeypatch.setattr(Connection, "pipeline", pipeline)
     monkeypatch.setattr(Connection, "close", lambda _: None)
     monkeypatch.setattr(copying, "_PAUSES_S", (0, 0))
-    to = copying.Destination(Mock(run_commands=AsyncMock(side_effect=write)), Mock(), b"", None)
+    store = Mock(fill=AsyncMock(side_effect=write))
+    to = copying.Destination(Mock(stored=lambda: store), Mock(), b"", None)
     asyncio.run(copying.Copier(SERVER, to, copying.Tally(), Mock(), timeout_s=1).run())
     return stored
 

@@ -7,7 +7,7 @@ import math
 import pytest
 
 import kvclient
-from kvclient._calls.commands import _decoded
+from kvclient._calls.commands import decoded
 from kvnode.cli.exports import typed_reads, typed_writes
 from kvnode.cli.exports.exporting import RowWriter
 from kvnode.cli.exports.importing import Importer, ImportTally, rows_of
@@ -37,7 +37,7 @@ class Keyspace:
         for reply in replies:
             if reply.HasField("error"):
                 raise kvclient.InvalidRequest(str(reply.error))
-        return [_decoded(reply) for reply in replies]
+        return [decoded(reply) for reply in replies]
 
     async def put(self, key, value, ttl):
         await self.run_commands([("SET", key, value)])

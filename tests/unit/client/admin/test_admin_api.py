@@ -144,9 +144,11 @@ def test_a_change_abandoned_with_a_request_outstanding_is_uncertain() -> None:
         def __init__(self) -> None:
             self.is_asked = asyncio.Event()
 
-        async def call(self, *_: object) -> None:
-            self.is_asked.set()
-            await asyncio.Event().wait()
+        async def call(self, _address: str, method: str, *_: object) -> pb.Status:
+            if method != "GetStatus":
+                self.is_asked.set()
+                await asyncio.Event().wait()
+            return pb.Status()
 
     async def give_up() -> tuple[kvclient.KVError, kvclient.KVError]:
         node = Silent()
@@ -202,7 +204,9 @@ def test_a_put_is_retried_elsewhere_if_a_node_does_not_know_a_new_keyspace_yet(
 
 
 def test_a_change_whose_reply_was_lost_is_uncertain_even_if_the_next_login_fails():
-    async def call(address, *_):
+    async def call(address, method, *_):
+        if (address, method) == ("first", "GetStatus"):
+            return pb.Status()
         if address == "first":
             raise Unanswered(Code.UNAVAILABLE, "connection lost")
         raise StreamEnded(Code.UNAUTHENTICATED, "wrong name or password")
@@ -213,7 +217,7 @@ def test_a_change_whose_reply_was_lost_is_uncertain_even_if_the_next_login_fails
         cluster_id=b"",
         seeds=("first", "second"),
         engine=SimpleNamespace(connections=[]),
-        topology=SimpleNamespace(members=[]),
+        topology=SimpleNamespace(members=[], epoch=1),
     )
     with pytest.raises(kvclient.Uncertain):
         asyncio.run(topology_change.make(cluster, [pb.Change(remove_user="me")], 30.0))
@@ -243,6 +247,8 @@ def test_a_refusal_is_reported_only_if_the_request_to_another_node_was_refused_t
     has_refused = asyncio.Event()
 
     async def call(address, method, _request, response, _timeout_s):
+        if method == "GetStatus":
+            return response()
         if address == "refusing":
             has_refused.set()
             raise StreamEnded(*FINAL_REFUSALS[refusal])
@@ -259,7 +265,7 @@ def test_a_refusal_is_reported_only_if_the_request_to_another_node_was_refused_t
         cluster_id=b"",
         seeds=("slow", "refusing"),
         engine=SimpleNamespace(connections=[]),
-        topology=SimpleNamespace(members=[]),
+        topology=SimpleNamespace(members=[], epoch=1),
         on_topology=lambda _: None,
     )
     change = pb.Change(set_feed=pb.KeyspaceFeed(name="carts"))

@@ -31,6 +31,9 @@ class Nodes(Registers):
         """How many requests get a response. The others time out."""
         self.before_get = deque()
 
+    def local_region(self, _keyspace):
+        return ""
+
     def wall_ms(self):
         return START_MS + round(self.now * 1000)
 

@@ -123,11 +123,11 @@ def test_resolve_stays_uncertain_once_the_receipt_is_gone(nodes, keys):
     uncertain(uncertain(keys.put_if, "k", b"v", absent=True).resolve)
 
 
-def test_plain_or_unpickled_uncertain_cannot_be_resolved(nodes, keys):
+def test_uncertain_without_its_call_cannot_be_resolved(nodes, keys):
     nodes.faults.append(LOSE_RESPONSE)
     unpickled = pickle.loads(pickle.dumps(uncertain(keys.put_if, "k", b"v", absent=True)))
     for error in (Uncertain("timed out"), unpickled):
-        assert "only the original error" in str(uncertain(error.resolve))
+        assert "cannot be resolved" in str(uncertain(error.resolve))
 
 
 def test_resolve_is_awaitable_on_the_async_client():

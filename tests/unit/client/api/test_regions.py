@@ -56,7 +56,8 @@ def test_every_request_of_a_call_carries_its_level(cluster, of_client, of_call):
 
 
 def test_every_call_with_r_or_w_takes_a_level():
-    for name in kvclient.__all__:
+    # All calls on typed keys, including their writes, use the client's level.
+    for name in (each for each in kvclient.__all__ if "Remote" not in each):
         for method, function in inspect.getmembers(getattr(kvclient, name), inspect.isfunction):
             parameters = inspect.signature(function).parameters.keys()
             if not method.startswith("_") and len(parameters & {"r", "w"}) == 1:

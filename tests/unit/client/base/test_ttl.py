@@ -1,13 +1,13 @@
 """The `ttl` argument of a write: the default, a duration, no expiry, or an absolute time."""
 
 import math
-from unittest import mock
 
 import pytest
 
 from kvclient import ExpiresAt, InvalidRequest
 from kvclient._api.counters import Counters
 from kvproto.formats.expiry import NEVER
+from tests.support.fakes.connection import FakeConnection
 
 LATER_MS = 4_102_444_800_123
 
@@ -53,8 +53,7 @@ def test_an_absolute_expiry_must_be_whole_milliseconds(value, error):
 
 
 def test_a_decrement_takes_a_ttl():
-    port = mock.Mock()
-    port.finish.side_effect = lambda operation, *_: setattr(operation, "shown", b"-2")
+    port = FakeConnection(lambda operation: setattr(operation, "shown", b"-2"))
     assert Counters(port, "default", None).decr("k", 2, ttl=60) == -2
-    operation = port.finish.call_args.args[0]
+    (operation,) = port.seen
     assert (operation.by, operation.ttl_ms) == (-2, 60_000)

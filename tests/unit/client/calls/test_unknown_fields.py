@@ -37,7 +37,7 @@ def renamed(lines):
     [
         (lambda old: old[::-1], [FIGS, TEA]),
         (lambda old: [replace(old[1])], [FIGS]),
-        (lambda old: [replace(old[1], count=2)], [FIGS | {"count": 2}]),
+        (lambda old: [replace(old[1], count=2)], [{"item": "figs", "count": 2}]),
         (lambda old: [Line("milk"), old[1]], [{"item": "milk", "count": 1}, FIGS]),
         (renamed, [FIGS | {"item": "dates"}]),
     ],
@@ -63,8 +63,8 @@ def test_an_alias_or_a_migrated_field_does_not_undo_the_change():
             return given | {"name": given["title"]} if "title" in given else given
 
     stored = {"Line": TEA, "title": "old", "gift": True}
-    found = updated(Order, stored, lambda _: Order(Line=Line("tea", 2), name="new"))
-    assert found == {"line": TEA | {"count": 2}, "name": "new", "gift": True}
+    found = updated(Order, stored, lambda _: Order(Line=Line("tea"), name="new"))
+    assert found == {"line": TEA, "name": "new", "gift": True}
 
 
 def test_a_validator_that_sorts_a_list_does_not_mix_up_the_fields():
@@ -90,11 +90,60 @@ def test_an_object_that_moves_takes_its_fields_along():
     }
 
 
-def test_a_text_identifies_an_element_rather_than_a_number_before_it():
-    @dataclass
-    class Counted:
-        count: int
-        item: str
+@dataclass(frozen=True)
+class Address:
+    city: str
 
-    found = updated(list[Counted], [TEA, FIGS], lambda _: [Counted(1, "milk"), Counted(2, "figs")])
-    assert found == [{"count": 1, "item": "milk"}, FIGS | {"count": 2}]
+
+@dataclass(frozen=True)
+class Owner:
+    id: int | None
+    name: str = "ada"
+    home: Address = Address("Paris")
+
+
+@dataclass
+class Account:
+    id: int
+    owner: Owner
+
+
+PARIS = {"city": "Paris"}
+ADMIN = {"id": 1, "name": "ada", "home": PARIS | {"floor": 3}, "is_admin": True}
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        (lambda old: old, ADMIN),
+        (lambda _: Owner(1), ADMIN),
+        (lambda _: Owner(1, "eve"), ADMIN | {"name": "eve"}),
+        (lambda _: Owner(1, home=Address("Rome")), ADMIN | {"home": {"city": "Rome"}}),
+        (lambda _: Owner(2), {"id": 2, "name": "ada", "home": PARIS}),
+        (lambda _: Owner(None), {"id": None, "name": "ada", "home": PARIS}),
+        (lambda old: replace(old, id=2), {"id": 2, "name": "ada", "home": ADMIN["home"]}),
+    ],
+)
+def test_unknown_fields_stay_only_on_an_object_that_is_the_same_equal_or_has_the_same_id(
+    change, expected
+):
+    stored = {"id": 7, "owner": ADMIN, "plan": "gold"}
+    found = updated(Account, stored, lambda old: Account(8, change(old.owner)))
+    assert found == {"id": 8, "owner": expected, "plan": "gold"}
+    assert updated(list[Owner], [ADMIN], lambda old: [change(old[0])]) == [expected]
+    assert updated(dict[str, Owner], {"a": ADMIN}, lambda old: {"a": change(old["a"])}) == {
+        "a": expected
+    }
+
+
+def test_an_id_that_is_missing_or_repeated_identifies_nothing():
+    for ids in ([None], [1, 1]):
+        stored = [ADMIN | {"id": each} for each in ids]
+        (found,) = updated(list[Owner], stored, lambda old: [Owner(old[0].id, "eve")])
+        assert "is_admin" not in found
+
+
+def test_the_elements_of_a_set_keep_their_own_fields():
+    stored = [{"city": f"city {number}", "floor": number} for number in range(20)]
+    found = updated(frozenset[Address], stored, lambda old: old)
+    assert sorted(found, key=lambda each: each["floor"]) == stored

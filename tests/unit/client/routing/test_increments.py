@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from kvclient._routing import kinds
+import pytest
+
+from kvclient._routing.increments import Increment
 from kvclient._routing.operation import Operation
 from kvclient._routing.retry import Code, Refusal
 from kvclient.errors import Unavailable, Uncertain
@@ -13,7 +15,7 @@ from tests.support.fakes.cluster import Bench
 
 
 def add(bench: Bench, by: int, key: bytes = b"k", timeout_s: float = 5.0) -> Operation:
-    return bench.submit(Operation("default", key, kinds.INCREMENT, by=by), timeout_s)
+    return bench.submit(Increment("default", key, by), timeout_s)
 
 
 def leaving(bench: Bench) -> Operation:
@@ -56,7 +58,7 @@ def test_retried_increment_keeps_its_write_id(bench: Bench) -> None:
 
 def test_increment_with_a_wrong_time_gets_a_new_one_and_keeps_its_writer(bench: Bench) -> None:
     right_ms, connection = bench.engine.clock.wall_ms(bench.now) - 300_000, bench.connections[0]
-    bench.submit(Operation("default", b"k", kinds.INCREMENT, by=5, ttl_ms=1_500), 5.0)
+    bench.submit(Increment("default", b"k", 5, ttl_ms=1_500), 5.0)
     carrier = leaving(bench)
     total = carrier.write_id, carrier.value
     bench.engine.clock.observe(right_ms << 16, right_ms, bench.now)
@@ -174,3 +176,85 @@ def test_increment_whose_writer_id_has_ended_is_sent_once_more_under_a_longer_on
     assert not increment.is_done
     assert refuse() > first
     assert increment.error.outcome == "not applied"
+
+
+def uncertain(bench: Bench, by: int) -> tuple[Operation, Operation]:
+    """Return an increment that has timed out, and the write that carried it."""
+    lost, carrier = add(bench, by, timeout_s=0.1), leaving(bench)
+    bench.advance(0.15, received=tuple(bench.connections))
+    assert isinstance(lost.error, Uncertain)
+    return lost, carrier
+
+
+def uncertain_while_carried(bench: Bench) -> tuple[Operation, Operation]:
+    """Return an increment of 5 that has timed out, and its write, which is still in flight."""
+    add(bench, 100)
+    first, lost = leaving(bench), add(bench, 5, timeout_s=0.1)
+    add(bench, 2)
+    answer(bench, first)
+    carrier = leaving(bench)
+    bench.advance(0.15, received=tuple(bench.connections))
+    assert isinstance(lost.error, Uncertain)
+    return lost, carrier
+
+
+def refuse_finally(bench: Bench, carrier: Operation) -> None:
+    del bench.connections[0].unanswered[carrier.id]
+    refusal = Refusal(Code.INVALID_REQUEST, "no number")
+    bench.engine.on_refusal(bench.connections[0], carrier, refusal, bench.now)
+
+
+def test_a_resumed_increment_is_complete_if_a_later_total_has_arrived(bench: Bench) -> None:
+    lost, carrier = uncertain(bench, 5)
+    add(bench, 2)
+    answer(bench, leaving(bench), b"7")
+    again, copy = bench.submit(lost.resumed()), leaving(bench)
+    assert (copy.write_id, copy.value) == (carrier.write_id, b"5")
+    answer(bench, copy, b"7", latest=2)
+    assert (again.is_done, again.error, again.shown) == (True, None, b"7")
+    assert not bench.engine.pending
+
+
+@pytest.mark.parametrize("latest", [1, 9])
+def test_a_total_that_the_client_never_sent_leaves_an_increment_uncertain(bench, latest) -> None:
+    again = bench.submit(uncertain(bench, 5)[0].resumed())
+    answer(bench, leaving(bench), latest=latest)
+    assert isinstance(again.error, Uncertain)
+    assert not bench.engine.pending
+
+
+def test_an_uncertain_increment_that_was_then_refused_gets_one_writer_of_its_own(bench) -> None:
+    lost, carrier = uncertain_while_carried(bench)
+    refuse_finally(bench, carrier)
+    bench.submit(lost.resumed())
+    bench.submit(lost.resumed())
+    first, second = bench.connections[0].take(0.0)
+    assert (first.write_id, first.value) == (second.write_id, b"5")
+    assert first.write_id[:8] != carrier.write_id[:8]
+    add(bench, 1)
+    assert leaving(bench).value == b"101"
+
+
+def test_a_resumed_increment_stays_in_the_total_if_its_first_write_is_refused(bench) -> None:
+    lost, carrier = uncertain_while_carried(bench)
+    bench.submit(lost.resumed())
+    answer(bench, leaving(bench))
+    refuse_finally(bench, carrier)
+    add(bench, 1)
+    assert leaving(bench).value == b"108"
+
+
+def test_an_increment_is_not_resumed_near_the_end_of_its_writer_id(bench: Bench) -> None:
+    bench.engine.clock.set_max_skew(3_600_000)
+    lost, _ = uncertain(bench, 5)
+    bench.advance(100)
+    assert bench.submit(lost.resumed()).error.reason is Reason.TOO_LATE_TO_RESOLVE
+    assert not bench.connections[0].outbox
+
+
+def test_the_retries_of_a_resumed_increment_end_before_max_skew(bench: Bench) -> None:
+    lost, _ = uncertain(bench, 5)
+    bench.advance(29)
+    again = bench.submit(lost.resumed(), timeout_s=600)
+    bench.advance(20, received=tuple(bench.connections))
+    assert isinstance(again.error, Uncertain)

@@ -14,6 +14,7 @@ import kvclient
 from kvclient._transport import codec
 from kvproto import kv_pb2 as pb
 from kvproto.transport.stream import ClientEnd
+from tests.support.call_table import taps
 from tests.support.fakes.cluster import FakeCluster, FakeNode, Hold, Row
 
 LARGE = bytes(100_000)
@@ -174,6 +175,17 @@ def test_bulk_stream_is_reopened_after_a_node_restarts(
         db.put("large", LARGE)
     assert len(streams.came) > 2
     assert {is_bulk for _, is_bulk, _, _ in streams.came} == {True}
+
+
+def test_a_bulk_stream_that_has_gone_silent_is_replaced(single: FakeCluster) -> None:
+    with taps.tapping({"n1": single.seeds}, "n1") as open_tap:
+        tap = open_tap()
+        with kvclient.Client(tap.url, bounds=kvclient.Bounds(reset_ms=300), timeout=30) as db:
+            request = tap.arm(b"stalled", taps.Held.REQUEST)
+            db.put("stalled", LARGE)
+            assert request.seen.is_set()
+            assert not request.delivered.is_set()
+            assert db.get("stalled") == LARGE
 
 
 def test_metrics_report_the_operations_queued_on_nodes(single: FakeCluster) -> None:

@@ -20,7 +20,7 @@ def test_a_cause_is_named_once_and_a_retry_that_times_out_does_not_hide_it(monke
         raise errors.pop() if errors else StreamEnded(Code.DEADLINE_EXCEEDED, "late")
 
     cluster = SimpleNamespace(
-        closed=NEVER_CLOSED,
+        region_left=NEVER_CLOSED,
         require_open=lambda: None,
         engine=SimpleNamespace(router=SimpleNamespace(region="default")),
         monitor=SimpleNamespace(),

@@ -83,7 +83,9 @@ def test_main_stream_is_pinged_while_only_the_bulk_stream_is_active() -> None:
         connection, first, beside = stream.connection, FakeConnection(), FakeConnection()
         assert connection.listen(1.0) == (0.0, 0.0)
         stream._stream, stream._progress = first, TransferProgress(first, large_bytes=1_000)  # type: ignore[assignment]
-        stream._bulk = SimpleNamespace(last_activity_at=lambda _: beside.received_at)  # type: ignore[assignment]
+        stream._bulk = SimpleNamespace(  # type: ignore[assignment]
+            last_activity_at=lambda _: beside.received_at, probe=lambda *_: None
+        )
         connection.queue(Operation("default", b"k", kinds.GET), 1.0)
         connection.listen(1.15)
         assert first.nudges == 0  # with a small request outstanding, the node sends heartbeats

@@ -464,7 +464,7 @@ def test_a_read_gives_the_bytes_as_they_are_stored() -> None:
 
 
 def test_read_of_an_absent_key_returns_an_empty_record() -> None:
-    assert ReplicaRig().read() == (5, Status.DONE, b"", False, b"", False)
+    assert ReplicaRig().read() == (5, Status.DONE, b"", False, b"", False, False)
 
 
 def test_a_read_sees_what_the_turn_has_written() -> None:
@@ -498,7 +498,7 @@ def test_read_of_an_unreadable_record_abstains_instead_of_returning_absent(damag
         owner.unreadable.add(KEY)
     else:
         owner.store[KEY] = owner.store[KEY][:-1] + (b"#" if damage == "flipped" else b"")
-    assert owner.read() == (5, Status.ABSTAINED, b"", False, b"", False)
+    assert owner.read() == (5, Status.ABSTAINED, b"", False, b"", False, False)
     assert len(owner.replica.alarms) == (damage != "unreadable")
 
 

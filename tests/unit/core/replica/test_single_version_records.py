@@ -7,6 +7,7 @@ import pytest
 from kvnode.core.messages.events import Status
 from kvnode.core.versions.dvvset import EMPTY, Dot, Record, Vote
 from kvnode.core.versions.record import decode, encode
+from kvnode.core.writes.operation import RemoteRecord
 from tests.support.core.c_writes import c_accept, c_put, needs_c
 from tests.support.core.replica import ReplicaRig
 from tests.unit.core.builders import (
@@ -108,7 +109,8 @@ def test_late_write_and_full_disk_are_left_to_python() -> None:
     late = owner.replica.coordinate(put(), at(5 * SECOND_US))
     assert late.change.record.votes == ()
     owner.replica.refuses = Status.REFUSED_FULL
-    assert owner.replica.coordinate(put("next", ms=1, is_delete=True), NOW).change is not None
+    delete = put("next", ms=1, is_delete=True)._replace(remote=RemoteRecord(EMPTY, True))
+    assert owner.replica.coordinate(delete, NOW).change is not None
 
 
 def test_c_lists_the_replaced_writes_of_many_clients_as_python_does(rng) -> None:

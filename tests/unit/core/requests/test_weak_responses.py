@@ -1,4 +1,4 @@
-"""Weak responses count last, so a read is current whenever the running nodes can know better."""
+"""Weak responses count last, so a read prefers the nodes that have every acknowledged write."""
 
 import pytest
 
@@ -141,7 +141,9 @@ def test_an_increment_waits_for_the_links_of_a_returning_coordinator():
     cluster.advance(0.3)
     cluster.connect(a, b)
     cluster.deliver()
-    assert (cluster.results[call].number, cluster.results[call].is_weak) == (b"17", False)
+    assert call not in cluster.results, "the third replica may have an increment that b has missed"
+    cluster.advance(0.8)
+    assert cluster.results[call].number == b"17"
 
 
 def test_an_increment_waits_for_the_replicas_that_a_returning_coordinator_still_suspects():

@@ -46,6 +46,15 @@ def stored(cluster):
     return {one.value for number in cluster.running for one in cluster[number].record().versions}
 
 
+@pytest.mark.parametrize("ids", [(b"aaaa", b"bbbb"), (b"bbbb", b"aaaa")])
+def test_a_coordinator_keeps_the_first_of_two_fills_with_the_same_floor(cluster, ids):
+    for name, expected in zip(ids, (PutResult, Failure), strict=True):
+        write_id = fill_id(0, lambda _, name=name: name)
+        write = cluster.write_request(Put(name, is_explicit=True), write_id=write_id)
+        assert isinstance(cluster.run(write, to=cluster.replicas()[0]), expected)
+    assert stored(cluster) == {ids[0]}
+
+
 def race(cluster, first, second):
     """Run two writes at coordinators that do not know of the other write."""
     cluster.hold(lambda _sender, _receiver, message: isinstance(message, ReplicaWrite))

@@ -67,10 +67,11 @@ async def test_a_slow_new_answer_is_preferred_to_an_old_one(known):
     assert await resolve("a.test") == (NEW,)
 
 
-async def test_a_deleted_name_has_no_addresses_until_it_returns(known):
+async def test_a_name_that_seems_not_to_exist_keeps_its_addresses_until_it_has_others(known):
     del known.hosts["a.test"]
-    with pytest.raises(Unresolved, match=r"a\.test"):
-        await resolve("a.test")
+    assert await resolve("a.test") == (OLD,)
+    with pytest.raises(Unresolved, match=r"b\.test"):
+        await resolve("b.test")
     known.hosts["a.test"] = [NEW]
     assert await resolve("a.test") == (NEW,)
 

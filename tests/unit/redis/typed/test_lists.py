@@ -19,7 +19,7 @@ from kvnode.redis.state.session import node_session
 from kvnode.redis.typed.keys import TypedKey
 from kvnode.redis.typed.lists import claims, passes, procedures, takers
 from kvnode.redis.values.headers import member_scan, retire_if_empty
-from kvnode.runtime.clients.requests import ScanRequest, Write
+from kvnode.runtime.clients.requests import ConditionalCall, ScanRequest, Write
 from tests.support.clients.resp import Error, packed
 from tests.unit.redis.builders import certificate, lose_latches, on_a_node
 from tests.unit.runtime.builders import ALONE, until
@@ -275,12 +275,27 @@ async def test_two_attempts_to_requeue_an_item_count_it_once(site, monkeypatch, 
         results = yield from opening(home, reads, **options)
         if reads:
             monkeypatch.setattr(claims.HomeList, "open", opening)
-            yield from procedures.list_give_back(session_of(site), b"k", held)
+            yield from claims.give_back(home, held[0], int(held[1]))
         return results
 
     monkeypatch.setattr(claims.HomeList, "open", overtaken)
     await at_home(site, procedures.list_give_back, b"k", *held)
     assert await redis.pipeline("LLEN k", "LRANGE k 0 -1") == [1, [b"job"]]
+
+
+@pytest.mark.site(pop_in_doubt_ms=HOUR_MS)
+async def test_a_retry_gets_the_item_that_an_earlier_attempt_is_claiming_or_giving_back(site):
+    def attempt(number):
+        command = list_entries.command_id(b"the call", number)
+        return at_home(site, procedures.list_pop, b"k", command, b"", b"1")
+
+    redis = site.connect()
+    await redis("RPUSH", "k", "a", "b", "c")
+    _, (items, held) = await asyncio.gather(attempt(0), attempt(1))
+    assert items == [b"a"]
+    giving_back = at_home(site, procedures.list_give_back, b"k", *held)
+    _, (items, _) = await asyncio.gather(giving_back, attempt(2))
+    assert (items, await redis("LRANGE", "k", 0, -1)) == ([b"a"], [b"b", b"c"])
 
 
 @pytest.mark.site(pop_in_doubt_ms=HOUR_MS)
@@ -507,10 +522,32 @@ async def test_a_push_that_reaches_its_list_after_a_later_one_joins_the_new_list
     assert await redis.pipeline("LLEN k", "LRANGE k 0 -1") == [2, [b"a", b"b"]]
 
 
-async def test_a_pop_from_an_expired_list_does_not_shorten_the_next(site, no_passes, monkeypatch):
+async def test_a_pop_sees_a_push_that_follows_its_first_read(site, no_passes, monkeypatch):
+    lose_latches(monkeypatch)
+    redis, opening = site.connect(), claims.HomeList.open
+    await redis("RPUSH", "k", "a")
+
+    def overtaken(home, reads=()):
+        monkeypatch.setattr(claims.HomeList, "open", opening)
+        results = yield from opening(home, reads)
+        yield from procedures.list_push(session_of(site), b"k", [b"1", b"", b"b"])
+        return results
+
+    monkeypatch.setattr(claims.HomeList, "open", overtaken)
+    assert await redis.pipeline("RPOP k", "LLEN k", "RPOP k") == [b"b", 1, b"a"]
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+async def test_a_pop_from_an_expired_list_does_not_shorten_the_next(
+    site, no_passes, monkeypatch, is_busy
+):
     lose_latches(monkeypatch)
     redis, expire = site.connect(), await expiring_list(site)
-    resume = await stall(site, "LPOP k", lambda each: type(each) is ScanRequest)
+    if is_busy:  # The pop then scans only after it has read the header.
+        with site.redis.host.lists.use("default", b"k") as memory, memory.watch():
+            resume = await stall(site, "LPOP k", lambda each: type(each) is ScanRequest)
+    else:
+        resume = await stall(site, "LPOP k", lambda each: type(each) is ConditionalCall)
     expire()
     assert await redis("RPUSH", "k", "a") == 1
     assert await resume() == b"old"

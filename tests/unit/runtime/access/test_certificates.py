@@ -161,7 +161,7 @@ def test_a_bad_certificate_at_reload_raises_one_alarm_and_is_not_used(authority,
         assert connect(server, certificates.as_client.of_node("n1").context()) == (first, first)
     (alarm,) = [each.getMessage() for each in caplog.records if each.levelno == logging.ERROR]
     assert re.search(f"^alarm certificate_unusable why=.*{cause}", alarm)
-    assert metrics(certificates)["certificate_reload_failed"] == certificates.alarms == 1
+    assert metrics(certificates)["certificate_reload_failed"] == 1
     for file, content in good.items():
         file.write_bytes(content)
     assert metrics(certificates)["certificate_reload_failed"] == 0
@@ -213,7 +213,7 @@ def test_nodes_and_clients_agree_on_either_key_exchange_group(authority, group):
     except ssl.SSLError:
         if group != "X25519":
             raise
-        pytest.skip("early releases of Python 3.11 cannot restrict a context to X25519")
+        pytest.skip("runs only on a Python that can restrict a context to X25519")
     narrow_server.set_ecdh_curve(group)
     assert connect(certificates.for_streams(), narrow_client)[0]
     assert connect(certificates.for_pages(), narrow_client)[0]

@@ -39,6 +39,7 @@ def test_only_health_checks_need_no_authentication():
         path for path, need in (METHODS | HTTP_ROUTES).items() if need is Requirement.ANYONE
     ]
     assert all(
-        "Health" in path or path.endswith(("live", "livez", "healthz", "ready", "readyz"))
+        "Health" in path
+        or path.endswith(("live", "livez", "healthz", "ready", "readyz", "available"))
         for path in everybodys
     )

@@ -163,7 +163,7 @@ def test_after_closing_the_port_is_free() -> None:
     again.close()
 
 
-@pytest.mark.skipif(not socket.has_ipv6, reason="this machine has no IPv6")
+@pytest.mark.skipif(not socket.has_ipv6, reason="runs only with IPv6")
 def test_http_port_works_over_ipv6() -> None:
     with open_site("::1") as site:
         assert site.page("/live") == (200, "ok\n")

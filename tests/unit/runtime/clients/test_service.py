@@ -177,7 +177,7 @@ async def test_client_that_closes_its_side_still_gets_its_responses() -> None:
 
 
 async def test_operations_beyond_the_per_client_limit_are_rejected() -> None:
-    async with Site(ALONE, operations_per_client=4, client_beat_ms=60_000) as site:
+    async with Site(ALONE, operations_per_client=4) as site:
         talk = site.open("KV/Pipeline")
         await talk.send(frame(puts=4))
         answer = await asked(talk, frame(gets=2, puts=2))
@@ -195,7 +195,7 @@ async def test_operations_beyond_the_per_client_limit_are_rejected() -> None:
 
 
 async def test_bytes_beyond_the_per_client_limit_are_rejected() -> None:
-    async with Site(ALONE, client_bytes=1 << 20, client_beat_ms=60_000) as site:
+    async with Site(ALONE, client_bytes=1 << 20) as site:
         talk = site.open("KV/Pipeline")
         large = bytes(600_000)
         await talk.send(frame(puts=1, value=large))
@@ -208,7 +208,7 @@ async def test_bytes_beyond_the_per_client_limit_are_rejected() -> None:
 
 
 async def test_bytes_beyond_the_limit_for_all_clients_are_rejected() -> None:
-    async with Site(ALONE, clients_bytes=1 << 20, client_beat_ms=60_000) as site:
+    async with Site(ALONE, clients_bytes=1 << 20) as site:
         large = bytes(400_000)
         first, second = site.open("KV/Pipeline"), site.open("KV/Pipeline")
         await first.send(frame(puts=1, value=large))

@@ -55,6 +55,7 @@ REQUESTS: list[ExchangeRequest] = [
     KeysRequest(5, P, KEYS[0], b"", 512, wants_records=True),
     TakeOver(0, P, b"report", is_proven=False),
     KeysUsed((0, 0xFFFF_FFFF)),
+    KeysUsed((1, 2), (0, 1 << 40)),
     EvictKeys((Victim(encode_key("default", b"k"), 1 << 41, 100),)),
 ]
 RESPONSES: list[ExchangeResponse] = [

@@ -50,6 +50,30 @@ def test_move_restart_and_confirmed_restore_are_accepted(reported: dict[str, Any
     assert incarnations.judge("n2", KNOWN, hello(**reported)) == ""
 
 
+def accepted(known: Incarnation, **reported: Any) -> Incarnation:
+    claim = hello(**reported)
+    assert incarnations.judge("n2", known, claim) == ""
+    return incarnations.claim_of(claim)._replace(origins=incarnations.origins_after(known, claim))
+
+
+def test_only_the_original_store_at_its_own_place_returns_after_a_move() -> None:
+    copy = accepted(KNOWN, start_number=6, earlier=[22])
+    copy = accepted(copy, incarnation=34, start_number=7, earlier=[33, 22])
+    third = f"{'c' * 32} box:/third"
+    for place, earlier in ((HERE, []), (HERE, [21]), (third, [22])):
+        assert incarnations.judge("n2", copy, hello(place=place, earlier=earlier, incarnation=44))
+    copy = accepted(copy, place=third, incarnation=35, start_number=8, earlier=[34, 33, 22])
+    original = accepted(copy, place=HERE, incarnation=44, start_number=6, earlier=[22])
+    for place in (THERE, third):
+        again = hello(place=place, incarnation=55, earlier=[35, 34, 33, 22])
+        assert incarnations.judge("n2", original, again)
+
+
+def test_the_original_does_not_return_once_it_was_declared_lost() -> None:
+    restored = accepted(KNOWN, restored=True, earlier=[22])
+    assert incarnations.judge("n2", restored, hello(place=HERE, incarnation=44, earlier=[22]))
+
+
 @pytest.mark.parametrize(
     ("reported", "is_beside", "is_asked"),
     [

@@ -29,7 +29,8 @@ const abridged = (names) => (names.length > 6 ? `${names.slice(0, 3).join(", ")}
 
 function duration(ms) {
   if (!ms) return NO_VALUE;
-  return ms < 1000 ? `${precise.format(ms)} ms` : `${precise.format(ms / 1000)} s`;
+  // Two significant digits round 995 ms up to a second.
+  return ms < 995 ? `${precise.format(ms)} ms` : `${precise.format(ms / 1000)} s`;
 }
 
 function ttl(seconds) {
@@ -191,6 +192,7 @@ function renderNodes(nodes) {
         percent(node.share),
         hasStatus ? whole.format(node.records) : NO_VALUE,
         hasStatus ? size(node.bytes) : NO_VALUE,
+        node.reclaimable_bytes ? size(node.reclaimable_bytes) : NO_VALUE,
         node.free_bytes ? size(node.free_bytes) : NO_VALUE,
         hasActivity ? size(node.memory_bytes) : NO_VALUE,
         hasActivity ? rate(node.per_s) : NO_VALUE,
@@ -347,17 +349,17 @@ function axisTicks(max) {
   return Array.from({ length: Math.ceil(max / step) + 1 }, (_, index) => index * step);
 }
 
-/** Draw a line chart. Each series has points of [seconds ago, value], where null leaves a gap. */
-function drawChart(id, span, series) {
+/** Draw a line chart. Each series has points of [seconds ago, value], where null leaves a gap. `label` formats a value. */
+function drawChart(id, span, series, label) {
   const chart = byId(id);
   const { width, height } = chart.getBoundingClientRect();
-  const [left, right, top, bottom] = [38, width - 14, 8, height - 22];
+  const [left, right, top, bottom] = [50, width - 14, 8, height - 22];
   const ticks = axisTicks(Math.max(1, ...series.flatMap(({ points }) => points.map(([, value]) => value))));
   const x = (ago) => (right - ((right - left) * ago) / span.seconds).toFixed(1);
   const y = (value) => (bottom - ((bottom - top) * value) / ticks.at(-1)).toFixed(1);
   const shapes = ticks.flatMap((tick) => [
     svg("line", { x1: left, x2: right, y1: y(tick), y2: y(tick), class: tick ? "" : "axis" }),
-    svg("text", { x: left - 6, y: y(tick), dy: "0.35em", "text-anchor": "end" }, compact.format(tick)),
+    svg("text", { x: left - 6, y: y(tick), dy: "0.35em", "text-anchor": "end" }, tick ? label(tick) : "0"),
   ]);
   for (let ago = span.seconds; ago >= 0; ago -= span.seconds / 4) {
     shapes.push(
@@ -386,10 +388,10 @@ function drawCharts() {
   const points = (values, step) => values.map((value, index) => [step * (values.length - 1 - index), value]);
   const latency = ({ p50_ms, p99_ms, step_s }) => [{ points: points(p99_ms, step_s), style: "second" }, { points: points(p50_ms, step_s) }];
   // Unlike `minute`, `history` includes the nodes that are older than 0.4.
-  drawChart("throughput", MINUTE, [{ points: points(history, 1), filled: true }]);
-  drawChart("latency", MINUTE, latency(minute));
-  drawChart("throughput-hour", HOUR, [{ points: points(hour.per_s, hour.step_s), filled: true }]);
-  drawChart("latency-hour", HOUR, latency(hour));
+  drawChart("throughput", MINUTE, [{ points: points(history, 1), filled: true }], compact.format);
+  drawChart("latency", MINUTE, latency(minute), duration);
+  drawChart("throughput-hour", HOUR, [{ points: points(hour.per_s, hour.step_s), filled: true }], compact.format);
+  drawChart("latency-hour", HOUR, latency(hour), duration);
 }
 
 // ---- Ring ----
@@ -482,7 +484,7 @@ function render(response) {
   document.body.dataset.connection = "live";
   document.title = `${{ none: "✓", soon: "!", now: "✕" }[cluster.urgency]} ${cluster.cluster} · kvnode`;
   setText(byId("cluster"), `Cluster ${cluster.cluster}`);
-  setText(byId("source"), `Connected to ${cluster.node} · epoch ${cluster.epoch}`);
+  setText(byId("source"), `Connected to ${cluster.node} · topology version (epoch) ${cluster.epoch}`);
   setText(byId("freshness"), "Live");
   renderStatus(cluster);
   renderSummary(cluster);

@@ -128,7 +128,7 @@ def test_non_replica_can_compare_roots_but_exchanges_no_node_clocks() -> None:
             host, RootsRequest(9, (PartitionRoot(P, root, 0, is_proven=True),)), asker=7
         )
         assert isinstance(reported, RootsResponse)
-        assert reported.answers[0][1:] == (verdict, True, b"", b"", False)
+        assert reported.answers[0][1:] == (verdict, True, b"", b"", False, b"")
     before = host.replica.node_clock.report(P)
     other = one()
     other.replica.node_clock.add(P, dot("b1"))

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from kvclient._calls.lock_state import LockState
-from kvnode.core.jobs.eviction import sampling
+from kvnode.core.jobs.eviction import recency, sampling
 from kvnode.core.jobs.eviction.removal import DELETES_PER_STEP
 from kvnode.core.jobs.recount import Recount
 from kvnode.core.keys import head_of
@@ -213,6 +213,35 @@ def test_a_restarted_node_learns_from_its_peers_which_keys_were_read():
     cluster.advance(2)
     assert max(sizes(cluster)) <= 2_000
     assert has(cluster, KEY)
+
+
+@slow
+def test_a_rolling_restart_keeps_the_order_of_reads():
+    cluster = cache()
+    fill(cluster, range(30))
+    order = [*range(29, -1, -1)]
+    for number in order:
+        cluster.get(key(number))
+        cluster.advance(0.1)
+    cluster.restart(1)
+    cluster.advance(3)
+    times = [cluster[1].node.evictor.recency.read_ms(key(number)) for number in order]
+    assert times == sorted({*times})
+
+
+@slow
+def test_a_node_learns_of_all_reads_during_its_absence(monkeypatch):
+    monkeypatch.setattr(recency, "_LATEST_READS", 2)
+    monkeypatch.setattr(recency, "_SLOTS_PER_MESSAGE", 4)
+    cluster = cache()
+    fill(cluster, range(30))
+    cluster.stop(3)
+    for number in range(30):
+        cluster.get(key(number))
+        cluster.advance(0.1)
+    cluster.restart(3)
+    cluster.advance(3)
+    assert all(cluster[3].node.evictor.recency.read_ms(key(number)) for number in range(30))
 
 
 @slow

@@ -173,6 +173,20 @@ def test_progress_is_the_fraction_of_the_hash_space_scanned() -> None:
     assert walk.scrub.progress == 0
 
 
+@pytest.mark.parametrize("steps", [2, 4])
+def test_a_resumed_pass_reads_exactly_the_remaining_records(steps: int) -> None:
+    before, after = Walk(500), Walk(500)
+    for _ in range(steps):
+        before.step()
+    after.scrub.cursor = before.scrub.cursor
+    assert 0 < after.scrub.progress < 1
+    after.walk()
+    remaining = sorted(key for key in after.records if key >= before.scrub.cursor.start)
+    assert [key for key, _ in after.valid][: len(remaining)] == remaining
+    assert {key for key, _ in before.valid} | {*remaining} == set(after.records)
+    assert (before.scrub.last_pass_ms, after.scrub.last_pass_ms > 0) == (0, True)
+
+
 def test_zero_rate_disables_the_scrub() -> None:
     walk = Walk(5, per_s=0)
     assert (walk.scans, walk.runner.due_at) == ([], NEVER)

@@ -1,4 +1,4 @@
-"""When a node has rejoined so far that the next node may be stopped."""
+"""When a node has rejoined the cluster."""
 
 from kvnode.core.messages.background import ContactRequest, KeysRequest
 from kvnode.core.messages.events import PeerDown, PeerStatus, PeerUp, ReplicaWrite

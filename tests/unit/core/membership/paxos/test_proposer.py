@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from kvnode.core.constants import CHANGES_KNOWN
 from kvnode.core.membership.paxos.enabling import ENABLING_ID
 from kvnode.core.membership.paxos.proposal import ProposalResult
 from kvnode.core.ring.changes import (
@@ -55,6 +56,22 @@ def test_concurrent_changes_are_applied_in_successive_epochs() -> None:
     assert {each.result for each in (*one, *other)} == {ProposalResult.MADE}
     assert sorted(each.epoch for each in (*one, *other)) == [2, 3]
     assert cluster.topology.epoch == 3
+
+
+def test_a_change_is_made_after_a_long_queue_but_not_again_once_its_id_is_forgotten() -> None:
+    cluster = voting_cluster(3)
+    queued = [
+        propose(cluster, 1, b"%d" % number, CreateKeyspace(f"k{number}", {}), absent_in=1, s=60)
+        for number in range(CHANGES_KNOWN + 2)
+    ]
+    cluster.advance(60)
+    assert {outcome.result for (outcome,) in queued} == {ProposalResult.MADE}
+    propose(cluster, 1, b"drop", DropKeyspace("k0"))
+    cluster.advance(1)
+    late = propose(cluster, 1, b"0", CreateKeyspace("k0", {}), absent_in=1)
+    cluster.advance(1)
+    assert [outcome.result for outcome in late] == [ProposalResult.UNCERTAIN]
+    assert "k0" not in names(cluster)[0]
 
 
 def test_change_retried_with_the_same_id_is_applied_once() -> None:

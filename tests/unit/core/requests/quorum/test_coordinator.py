@@ -386,7 +386,9 @@ def test_node_with_a_full_disk_forwards_puts_but_coordinates_deletes() -> None:
     rig.put()
     assert sent_on(rig)[0] in (2, 3)
     rig.put(is_delete=True)
-    assert isinstance(rig.out.peers[2][0], ReplicaWrite)
+    for node in rig.contacted(ReplicaRead):
+        rig.receive_read(node)
+    assert rig.contacted(ReplicaWrite) == [2, 3]
 
 
 def test_isolated_node_with_a_full_disk_reports_storage_full() -> None:

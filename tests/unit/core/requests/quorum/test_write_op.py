@@ -40,13 +40,13 @@ def test_write_succeeds_at_w_acknowledgements_and_lists_the_replicas() -> None:
     op = write(w=2)
     assert not op.on_ack(1, None, at(10))
     assert op.on_ack(3, None, at(20))
-    assert tuple(op.acked) == (1, 3)
+    assert tuple(op.acks.acked) == (1, 3)
 
 
 def test_write_with_w_of_one_succeeds_at_the_first_acknowledgement() -> None:
     op = write(w=1)
     assert op.on_ack(2, None, at(10))
-    assert tuple(op.acked) == (2,)
+    assert tuple(op.acks.acked) == (2,)
 
 
 def test_duplicate_acknowledgement_counts_once() -> None:
@@ -64,24 +64,24 @@ def test_reconnected_replica_counts_only_after_acknowledging_again() -> None:
     assert op.is_awaiting(2)
     assert not op.on_ack(3, None, at(20))
     assert op.on_ack(2, None, at(30))
-    assert tuple(op.acked) == (1, 3, 2)
+    assert tuple(op.acks.acked) == (1, 3, 2)
 
 
 def test_coordinator_counts_only_once_returned_state_is_durably_merged() -> None:
     op = write(w=2)
-    op.expect_merge(1)
+    op.acks.expect_merge(1)
     assert not op.on_ack(2, None, at(10))
     assert not op.on_ack(1, None, at(20))
     assert op.on_merged()
-    assert tuple(op.acked) == (2, 1)
+    assert tuple(op.acks.acked) == (2, 1)
 
 
 def test_write_does_not_wait_for_the_local_merge_if_w_other_replicas_acknowledge() -> None:
     op = write(w=2)
-    op.expect_merge(1)
+    op.acks.expect_merge(1)
     assert not op.on_ack(2, None, at(10))
     assert op.on_ack(3, None, at(20))
-    assert tuple(op.acked) == (2, 3)
+    assert tuple(op.acks.acked) == (2, 3)
 
 
 def test_responses_from_non_replicas_do_not_count() -> None:
@@ -130,7 +130,7 @@ def test_a_failure_counts_once_and_an_acknowledgement_after_it_counts() -> None:
     assert not op.on_ack(2, None, at(3))
     assert not op.on_failure(3, "unreached", at(4))
     assert op.on_ack(1, None, at(5))
-    assert tuple(op.acked) == (2, 1)
+    assert tuple(op.acks.acked) == (2, 1)
 
 
 def test_a_failure_after_the_acknowledgement_is_ignored() -> None:
@@ -159,7 +159,7 @@ def test_both_parts_of_a_split_batch_keep_their_acknowledgements_and_then_diverg
     head = tail.split(3)
     assert [(each.id, len(each.writes)) for each in (head, tail)] == [(10, 3), (13, 1)]
     assert head.on_ack(2, None, at(2))
-    assert (tuple(head.acked), tuple(tail.acked)) == ((1, 2), (1,))
+    assert (tuple(head.acks.acked), tuple(tail.acks.acked)) == ((1, 2), (1,))
     assert not tail.on_failure(3, "unreached", at(3))
     assert head.is_awaiting(3)
 
@@ -170,12 +170,12 @@ def test_both_parts_of_a_split_batch_keep_their_acknowledgements_and_then_diverg
 def test_write_waits_until_all_returned_states_are_merged() -> None:
     op = write(w=3)
     for node in (1, 2, 3):
-        op.expect_merge(1)
+        op.acks.expect_merge(1)
         assert not op.on_ack(node, None, at(node))
     assert not op.on_merged()
     assert not op.on_merged()
     assert op.on_merged()
-    assert tuple(op.acked) == (1, 2, 3)
+    assert tuple(op.acks.acked) == (1, 2, 3)
 
 
 # ---- joint quorums -------------------------------------------------------------------------------

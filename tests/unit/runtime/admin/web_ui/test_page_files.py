@@ -11,7 +11,10 @@ from shutil import copytree
 
 import pytest
 
-from tests.support.clients.browser import BROWSER, Browser
+from kvnode.runtime.admin.web_ui.overview import to_json
+from kvnode.runtime.admin.web_ui.snapshot import SILENT
+from tests.support.clients.browser import BROWSER, Browser, save_screenshots
+from tests.unit.runtime.admin.web_ui.builders import snapshot, work
 
 FILES = files("kvnode.runtime.admin.web_ui") / "files"
 SHOWN = {
@@ -47,6 +50,31 @@ def test_odd_names_are_legible_in_a_list_and_an_empty_name_is_not_opened(site):
         assert dict(links) == SHOWN
         browser.run("document.querySelector('#open').click()")
         assert browser.run("[location.hash, document.activeElement.id]") == ["", "prefix"]
+        assert browser.errors == []
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(BROWSER is None, reason="Chromium is not installed (Debian: chromium)")
+def test_the_overview_shows_long_latencies_in_seconds_and_explains_its_terms(site, tmp_path):
+    document = to_json(snapshot(work("n1"), work("n2"), SILENT), 1)
+    for keyspace in document["keyspaces"]:
+        keyspace["estimated_keys"] = 0
+    document["work"]["operations"][0]["p99_ms"] = 999
+    for span in ("minute", "hour"):
+        document["work"][span] |= {"p50_ms": [2, 2], "p99_ms": [40, 1_900]}
+    (tmp_path / "site/cluster.json").write_text(json.dumps(document))
+    with Browser() as browser:
+        browser.show(site)
+        browser.until("document.querySelector('#latency-hour text')")
+        save_screenshots(browser, "slow")
+        for chart in ("#latency", "#latency-hour"):
+            ticks = f"[...document.querySelectorAll('{chart} [text-anchor=end]')]"
+            labels = browser.run(f"{ticks}.map((tick) => tick.textContent)")
+            assert labels == ["0", "500 ms", "1 s", "1.5 s", "2 s"]
+        assert browser.run("document.querySelector('#stat-latency').textContent") == "1 s"
+        visible = browser.run("document.body.innerText")
+        for explanation in ("version (epoch)", "ailment, which", "Load is"):
+            assert explanation in visible
         assert browser.errors == []
 
 

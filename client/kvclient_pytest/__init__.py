@@ -2,13 +2,14 @@
 
 pytest reads `pytest_plugins` only after it has imported a file. By then, the file's imports may
 have created a client from the developer's own KVNODE_URL. pytest finds this module through an entry
-point. It has no effect on a suite that does not enable the plugin.
+point, in every suite. A suite that does not enable the plugin must not notice it. The module
+therefore lies outside kvclient, imports nothing new, and uses only hooks that old pytests have.
 """
 
 from __future__ import annotations
 
 import ast
-from collections.abc import Generator, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
@@ -16,8 +17,8 @@ import pytest
 _PLUGIN = "kvclient.testing.fixture"
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None, None, None]:
+@pytest.hookimpl(tryfirst=True)
+def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     """Check the conftest.py files that pytest imports at its start."""
     here, root = early_config.invocation_params.dir, early_config.rootpath
     options = early_config.known_args_namespace
@@ -27,14 +28,20 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None
     for path in () if options.noconftest else paths or [here]:
         folders = {path, *path.parents, *path.glob("test*")} - {*root.parents}
         _load_if_enabled(early_config, (folder / "conftest.py" for folder in folders))
-    return (yield)
 
 
 def pytest_collect_file(file_path: Path, parent: pytest.Collector) -> None:
-    """Check a test file. pytest lists a directory's files before it imports the first one."""
-    patterns = parent.config.getini("python_files")
-    if parent.session.isinitpath(file_path) or any(map(file_path.match, patterns)):
+    """Check a selected test file. pytest lists all files of a directory, even if only one of them
+    is selected, and does so before it imports the first.
+    """
+    is_named, patterns = parent.session.isinitpath, parent.config.getini("python_files")
+    is_test = any(map(file_path.match, patterns))
+    if is_named(file_path) or (is_test and any(map(is_named, file_path.parents))):
         _load_if_enabled(parent.config, [file_path])
+
+
+if not hasattr(pytest, "version_tuple"):  # pytest 6 would refuse the argument `file_path`.
+    del pytest_collect_file
 
 
 def _load_if_enabled(config: pytest.Config, files: Iterable[Path]) -> None:

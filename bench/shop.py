@@ -1,0 +1,281 @@
+"""Runs a shop's requests on kvnode and on Redis with Sentinel, healthy and while a node fails.
+
+A request renews a session, reads the cart, adds an item, and pushes a job.
+
+Invariants:
+- Every item and job is unique, so reading them after the run shows which were lost or doubled.
+- Only the libraries retry, and both have the same time for an operation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import signal
+import time
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Protocol
+
+import uvloop
+from redis import RedisError
+from redis.asyncio.retry import Retry
+from redis.asyncio.sentinel import Sentinel, SentinelManagedConnection
+from redis.backoff import ConstantBackoff, NoBackoff
+
+from bench.redis_clients import stores
+from bench.redis_clients.scenario import FAULTS, HOST, Store
+from bench.target import BenchError
+from kvclient import AsyncClient, KVError
+from kvnode.bench import summary
+from kvnode.bench.histogram import Histogram
+from kvnode.bench.store import TIMEOUT_S
+
+_QUEUE = "jobs"
+_VALUE = b"v" * 100
+_CART_ITEMS = 5
+_SESSION_S = 3600
+_SOCKET_TIMEOUT_S = 1.0
+_RETRY_PAUSE_S = 0.1
+_PAGE_JOBS = 1_000
+_ERRORS_SHOWN = 5
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """The parameters of each run."""
+
+    callers: int
+    seconds: float
+    timeout_s: float
+    """The time for one operation, including its retries."""
+    down_after_ms: int
+
+
+class Shop(Protocol):
+    """The shop's operations on one store."""
+
+    async def log_in(self, session: str) -> None:
+        """Create a session."""
+
+    async def renew(self, session: str) -> bool:
+        """Renew a session's TTL, and return whether the session exists."""
+
+    async def read_cart(self, cart: str) -> set[bytes]:
+        """Read a cart with its values, and return its items."""
+
+    async def add_item(self, cart: str, item: bytes) -> None:
+        """Put an item in a cart."""
+
+    async def push(self, job: bytes) -> None:
+        """Append a job to the queue."""
+
+    async def jobs(self, start: int, count: int) -> list[bytes]:
+        """Read a part of the queue."""
+
+
+class _KvnodeShop:
+    def __init__(self, db: AsyncClient) -> None:
+        self._db = db
+
+    async def log_in(self, session: str) -> None:
+        await self._db.put(session, _VALUE, ttl=_SESSION_S)
+
+    async def renew(self, session: str) -> bool:
+        return await self._db.touch(session, ttl=_SESSION_S)
+
+    async def read_cart(self, cart: str) -> set[bytes]:
+        return {item async for item, _ in self._db.hash(cart).items()}
+
+    async def add_item(self, cart: str, item: bytes) -> None:
+        await self._db.hash(cart).put(item, _VALUE)
+
+    async def push(self, job: bytes) -> None:
+        await self._db.list(_QUEUE).append(job)
+
+    async def jobs(self, start: int, count: int) -> list[bytes]:
+        return await self._db.list(_QUEUE).range(start, start + count)
+
+
+class _RedisShop:
+    def __init__(self, db: Any) -> None:
+        self._db = db
+
+    async def log_in(self, session: str) -> None:
+        await self._write("SET", session, _VALUE, "EX", _SESSION_S)
+
+    async def renew(self, session: str) -> bool:
+        return bool(await self._write("EXPIRE", session, _SESSION_S))
+
+    async def read_cart(self, cart: str) -> set[bytes]:
+        return set(await self._db.hgetall(cart))
+
+    async def add_item(self, cart: str, item: bytes) -> None:
+        await self._write("HSET", cart, item, _VALUE)
+
+    async def push(self, job: bytes) -> None:
+        await self._write("RPUSH", _QUEUE, job)
+
+    async def jobs(self, start: int, count: int) -> list[bytes]:
+        return list(await self._db.lrange(_QUEUE, start, start + count - 1))
+
+    async def _write(self, *command: object) -> Any:
+        # WAIT covers only the writes of its own connection, and a pipeline uses one connection.
+        # Without a timeout of its own, it responds only once a replica has the write.
+        pipeline = self._db.pipeline(transaction=False)
+        result, _ = await pipeline.execute_command(*command).wait(1, 0).execute()
+        return result
+
+
+class _FailoverConnection(SentinelManagedConnection):  # type: ignore[misc,unused-ignore]
+    """A connection whose retries find the new primary. redis-py's own go to the old address."""
+
+    async def send_packed_command(self, command: Any, check_health: bool = True) -> None:
+        await self.connect()  # type: ignore[no-untyped-call,unused-ignore]
+        await super().send_packed_command(command, check_health)
+
+
+@asynccontextmanager
+async def _kvnode_shop(store: Store) -> AsyncIterator[Shop]:
+    seeds = ",".join(f"{HOST}:{port}" for port in store.ports)
+    async with AsyncClient(seeds, timeout=TIMEOUT_S) as db:
+        yield _KvnodeShop(db)
+
+
+@asynccontextmanager
+async def _redis_shop(store: Store) -> AsyncIterator[Shop]:
+    options = {"socket_timeout": _SOCKET_TIMEOUT_S, "socket_connect_timeout": _SOCKET_TIMEOUT_S}
+    sentinel: Any = Sentinel(  # type: ignore[no-untyped-call,unused-ignore]
+        [(HOST, port) for port in store.ports],
+        # A sentinel that does not respond is not retried, so the next one is tried at once.
+        sentinel_kwargs={**options, "retry": Retry(NoBackoff(), 0)},
+    )
+    retry = Retry(ConstantBackoff(_RETRY_PAUSE_S), int(TIMEOUT_S / _RETRY_PAUSE_S))
+    try:
+        async with sentinel.master_for(
+            stores.SERVICE, connection_class=_FailoverConnection, retry=retry, **options
+        ) as db:
+            yield _RedisShop(db)
+    finally:
+        for each in sentinel.sentinels:
+            await each.aclose()
+
+
+@dataclass(slots=True)
+class _Ledger:
+    """The acknowledged writes, the errors and the latencies of one run."""
+
+    carts: defaultdict[str, set[bytes]] = field(default_factory=lambda: defaultdict(set))
+    jobs: set[bytes] = field(default_factory=set)
+    lost_sessions: set[str] = field(default_factory=set)
+    errors: Counter[str] = field(default_factory=Counter)
+    latencies: Histogram = field(default_factory=Histogram)
+
+
+async def _call(shop: Shop, customer: int, plan: Plan, ledger: _Ledger, end: float) -> None:
+    async def in_time(operation: Awaitable[Any]) -> Any:
+        async with asyncio.timeout(plan.timeout_s):
+            return await operation
+
+    session = f"session:{customer}"
+    for number in itertools.count():
+        if time.monotonic() >= end:
+            return
+        cart, name = f"cart:{customer}:{number // _CART_ITEMS}", f"{customer}:{number}".encode()
+        began = time.perf_counter_ns()
+        try:
+            if not await in_time(shop.renew(session)):
+                ledger.lost_sessions.add(session)
+            await in_time(shop.read_cart(cart))
+            await in_time(shop.add_item(cart, name))
+            ledger.carts[cart].add(name)
+            await in_time(shop.push(name))
+            ledger.jobs.add(name)
+        except (KVError, RedisError, TimeoutError) as error:
+            ledger.errors[f"{type(error).__name__}: {error}"] += 1
+        else:
+            ledger.latencies.record(time.perf_counter_ns() - began)
+
+
+async def _audit(shop: Shop, ledger: _Ledger, readers: int) -> dict[str, int]:
+    """Read all carts and the queue, and count the lost and the doubled operations."""
+
+    async def lost_items(carts: Sequence[str]) -> int:
+        return sum([len(ledger.carts[cart] - await shop.read_cart(cart)) for cart in carts])
+
+    carts = [*ledger.carts]
+    lost = await asyncio.gather(*(lost_items(carts[first::readers]) for first in range(readers)))
+    queue: list[bytes] = []
+    while page := await shop.jobs(len(queue), _PAGE_JOBS):
+        queue += page
+    return {
+        "lost": sum(lost) + len(ledger.jobs.difference(queue)) + len(ledger.lost_sessions),
+        "doubled": len(queue) - len(set(queue)),
+    }
+
+
+async def run(
+    connected: AbstractAsyncContextManager[Shop],
+    plan: Plan,
+    fail: Callable[[], None],
+    report: Callable[[str], None],
+) -> dict[str, Any]:
+    """Run the requests, call `fail` after a third of the time, and return the figures."""
+
+    async def fail_later() -> None:
+        await asyncio.sleep(plan.seconds / 3)
+        await asyncio.to_thread(fail)
+
+    ledger, customers = _Ledger(), range(plan.callers)
+    async with connected as shop:
+        await asyncio.gather(*(shop.log_in(f"session:{customer}") for customer in customers))
+        began = time.monotonic()
+        callers = [_call(shop, each, plan, ledger, began + plan.seconds) for each in customers]
+        await asyncio.gather(fail_later(), *callers)
+        elapsed_s = time.monotonic() - began
+        audited = await _audit(shop, ledger, plan.callers)
+    for error, count in ledger.errors.most_common(_ERRORS_SHOWN):
+        report(f"{count} times {error}")
+    latency_ms = summary.latency_ms(ledger.latencies) if ledger.jobs else {}
+    columns = {"p50 ms": "p50", "p99 ms": "p99", "slowest ms": "max"}
+    return {
+        "requests/s": round(len(ledger.jobs) / elapsed_s),
+        **{
+            title: round(latency_ms[name], 1) if latency_ms else None
+            for title, name in columns.items()
+        },
+        "failed": ledger.errors.total(),
+        **audited,
+    }
+
+
+def measure(
+    plan: Plan, names: Sequence[str], faults: Sequence[str], report: Callable[[str], None]
+) -> Iterator[dict[str, Any]]:
+    """Yield a row for each fault and each of the named stores, which starts afresh every time.
+
+    Raises:
+        BenchError: Redis did not start, or failed before or after the requests.
+        KitError: kvnode did not start.
+        KVError: kvnode failed before or after the requests.
+    """
+    for fault, name in itertools.product(faults, names):
+        with ExitStack() as stack:
+            store: Store
+            if name == "kvnode":
+                store = nodes = stack.enter_context(stores.kvnode())
+                victim, connected = nodes.first_replica(_QUEUE), _kvnode_shop(store)
+            else:
+                store = stack.enter_context(stores.redis_sentinel(plan.down_after_ms))
+                victim, connected = store.choose_victim(0), _redis_shop(store)
+            if fault == "freeze":  # A frozen process would delay the cleanup.
+                stack.callback(store.send, victim, signal.SIGKILL)
+            fail = partial(store.send, victim, FAULTS[fault]) if fault in FAULTS else lambda: None
+            try:
+                figures = uvloop.run(run(connected, plan, fail, report))
+            except RedisError as error:
+                raise BenchError(f"Redis failed before or after the requests: {error}") from error
+        yield {"store": name, "fault": fault, **figures}

@@ -1,0 +1,361 @@
+"""Runs a pipeline of data commands at a replica of its first key, with failover between nodes.
+
+Invariants:
+- A pipeline is sent again only if it has had no effect, or if that cannot apply a write twice
+  (kvproto.policy.command_retries).
+- When it succeeds, each of its attempts has been answered or has ended, provided that the nodes
+  are recent enough to end attempts.
+- Once a write may have been applied, it never fails with an error whose outcome is `not applied`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from random import uniform
+from typing import TYPE_CHECKING, Any
+
+from kvclient import errors
+from kvclient._calls.commands import decoded, unsent_error
+from kvclient._routing.outages import QuorumLost, is_lasting
+from kvclient._routing.retry import WAS_CLOSED
+from kvclient._transport.command_streams import CommandStream, Patience
+from kvclient._transport.topology_change import format_replies, with_node_ids
+from kvclient.bounds import Bounds
+from kvclient.errors import KVError, Reply, Uncertain, too_late_to_resolve, with_reason
+from kvproto import kv_pb2 as pb
+from kvproto.formats.reasons import Reason
+from kvproto.policy.command_retries import (
+    ATTEMPTS_MAX,
+    CALL_ID_BYTES,
+    POPS,
+    READS,
+    is_idempotent,
+    may_block,
+    takes_call_id,
+)
+from kvproto.transport.status import Code, StreamEnded, Unanswered
+
+if TYPE_CHECKING:
+    from kvclient._transport.cluster_connection import ClusterConnection
+
+_NO_TERMS = (
+    "the node's version of kvnode does not support r and ttl for data types: upgrade all nodes of "
+    "the cluster to 0.7.0 or later"
+)
+_NO_RETRY = "the node's version of kvnode cannot recognise an earlier attempt of this write"
+_ADVICE = (
+    "; repeating the call could apply it twice, so read the key to find out, or use a call that "
+    "can be repeated, such as a put into a collection"
+)
+_TRANSIENT = (errors.Unavailable, errors.Timeout, errors.Overloaded, Uncertain)
+"""The errors that may not occur a moment later."""
+_LOCAL = (errors.StorageFull, errors.CorruptData)
+"""The errors that another node may not have, but that waiting does not remove."""
+_FINAL = (Reason.RECEIPT_LOST, Reason.DATA_LOST)
+_PAUSES_S = 0.02, 0.5
+"""The first and the longest pause, in seconds, after all nodes have been tried."""
+_NODE_SHARE = 0.9
+"""The share of the time left in which the node may begin commands, so that it can still reply."""
+_ALLOWANCE_MAX_S = 3.0
+"""The limit up to which a call's failed attempts lengthen the allowance of its next one."""
+_SCRIPTS = frozenset(b"EVAL EVAL_RO EVALSHA EVALSHA_RO FCALL FCALL_RO".split())
+
+
+def _first_key(arguments: Sequence[bytes]) -> bytes:
+    """Return the argument that routes a command. The keys of a script follow their number."""
+    place = 3 if arguments[0].upper() in _SCRIPTS else 1
+    return arguments[place] if len(arguments) > place else b""
+
+
+class Pipeline:
+    """The attempts to run one request.
+
+    Args:
+        request: The commands.
+        repeat_writes: Whether writes are sent again if their outcome is unknown.
+        is_exact: Whether a write is repeated only if its reply still describes the whole call.
+    """
+
+    def __init__(
+        self, request: pb.CommandsRequest, *, repeat_writes: bool, is_exact: bool = False
+    ) -> None:
+        self.request = request
+        self._commands = commands = [each.arguments[:] for each in request.commands]
+        self.is_read = [each[0].upper() in READS for each in commands]
+        self.keys = keys = [*map(_first_key, commands)]
+        self._key = keys[0] if keys else b""
+        pairs = [*zip(commands, self.is_read, strict=True)]
+        self.written_keys = [key for key, x in zip(keys, self.is_read, strict=True) if not x]
+        self._is_idempotent = [
+            is_read or (repeat_writes and not is_exact and is_idempotent(each))
+            for each, is_read in pairs
+        ]
+        self.is_blocking = len(commands) == 1 and may_block(commands[0])
+        self.call_id = b""
+        """Set while a retry would recognise all earlier attempts."""
+        self._lacks_call_id = False
+        """Whether the latest attempt was sent without it."""
+        if repeat_writes and takes_call_id(commands):
+            self.call_id = os.urandom(CALL_ID_BYTES)
+        self._is_pop = bool(self.call_id) and any(each[0].upper() in POPS for each in commands)
+        self.replaced_digest = 0
+        """As in `CommandsResponse`, after the pipeline has succeeded."""
+        self._attempts = 0
+        """The number of attempts that may have been applied."""
+        self._may_have_applied = [False] * len(commands)
+        self._began = self._began_ms = 0
+        self._failed_at = 0
+        """A timestamp that precedes all writes which began after the call had failed."""
+        self._replies: list[Any] | None = None
+        self._least_s = 0.0
+        self._tried: dict[str, Reply] = {}
+        self._best: list[Any] = []
+        """The results of the latest attempt that a node has answered, or else of the latest one."""
+        self._is_answered = False
+        self._has_met_old_node = False
+        """Whether a node was too old for commands, which explains a failure better than others."""
+
+    @property
+    def can_resume(self) -> bool:
+        """Whether `run` can be called again after an uncertain outcome, to complete the writes."""
+        return bool(self.call_id or all(self._is_idempotent)) and self._attempts < ATTEMPTS_MAX
+
+    @property
+    def may_have_applied(self) -> bool:
+        """Whether an attempt may have written something."""
+        return self._attempts > 0
+
+    def _is_repeatable(self, place: int) -> bool:
+        return self._is_idempotent[place] or bool(self.call_id)
+
+    async def run(self, cluster: ClusterConnection, timeout_s: float) -> list[Any]:
+        """Return the reply or the KVError of each command. After a success, nothing is sent."""
+        if self._replies is not None:
+            return self._replies
+        loop, clock = asyncio.get_running_loop(), cluster.engine.clock
+        began, pause_s = loop.time(), _PAUSES_S[0]
+        deadline, now_ms = began + timeout_s, clock.wall_ms(began)
+        self._began_ms = self._began_ms or now_ms
+        if too_late := too_late_to_resolve(now_ms - self._began_ms, clock.max_skew_ms):
+            return [too_late for _ in self.is_read]
+        while True:
+            may_change = False
+            for address in cluster.commands.addresses(self.request.keyspace, self._key):
+                await cluster.commands.outlast(self.request.keyspace, self.written_keys, deadline)
+                if cluster.is_closed:
+                    self._best = [errors.Unavailable(WAS_CLOSED) for _ in self.is_read]
+                    return self._results(cluster)
+                results, is_answered = await self._attempt(cluster, address, deadline)
+                failures = [each for each in results if isinstance(each, KVError)]
+                if not failures:
+                    self._replies = results
+                    return results
+                if isinstance(failures[0], _TRANSIENT):
+                    cluster.monitor.has_failed_call = True
+                after_ms = round(1_000 * (loop.time() - began), 1)
+                self._tried[address] = Reply(address, str(failures[0]), after_ms)
+                self._has_met_old_node |= failures[0].reason is Reason.UNSUPPORTED_COMMANDS
+                should_retry = self._note(results, is_answered=is_answered)
+                if not should_retry or loop.time() >= deadline:
+                    return self._results(cluster)
+                # Waiting does not upgrade a node, and does not free its disk.
+                may_change |= any(
+                    isinstance(each, _TRANSIENT) and each.reason is not Reason.UNSUPPORTED_COMMANDS
+                    for each in failures
+                )
+            if not may_change or loop.time() + pause_s >= deadline:
+                return self._results(cluster)
+            if self._has_lost_quorum(loop.time() - began, cluster.bounds):
+                return self._results(cluster)
+            await cluster.pause(uniform(pause_s / 2, pause_s))
+            pause_s = min(2 * pause_s, _PAUSES_S[1])
+            if not (self._is_answered or cluster.is_closed):
+                await cluster.rediscover(deadline - loop.time())
+
+    def conclude(self, cluster: ClusterConnection, results: list[Any]) -> list[Any]:
+        """Return what `run` would return if its latest attempt had these results."""
+        self._replies = None
+        self._note(results, is_answered=True)
+        return self._results(cluster)
+
+    def is_repeatable(self, results: list[Any]) -> bool:
+        """Return whether the commands that have succeeded can safely be run as a new call."""
+        pairs = zip(results, self._is_idempotent, strict=True)
+        return all(is_safe or isinstance(result, KVError) for result, is_safe in pairs)
+
+    def _has_lost_quorum(self, waited_s: float, bounds: Bounds) -> bool:
+        """Return whether reads should stop waiting for their quorum, and if so mark the errors."""
+        lost = {
+            place: with_reason(QuorumLost(str(result)), result.reason)
+            for place, result in enumerate(self._best)
+            if isinstance(result, KVError) and is_lasting(result.reason, waited_s, bounds)
+        }
+        if not lost or not all(self.is_read):
+            return False
+        self._best = [lost.get(place, result) for place, result in enumerate(self._best)]
+        return True
+
+    # ---- one attempt ----
+
+    async def _attempt(
+        self, cluster: ClusterConnection, address: str, deadline: float
+    ) -> tuple[list[Any], bool]:
+        """Return one node's results, and whether they come from the node itself."""
+        stream, loop = cluster.commands.streams.stream_to(address), asyncio.get_running_loop()
+        began = loop.time()
+        try:
+            # A call that cannot be repeated is not entrusted to a node that may have frozen.
+            if not stream.is_ready or (stream.may_have_frozen and not self.can_resume):
+                await stream.require_response(deadline, self._least_s)
+            if why := self._why_too_old(stream):
+                error = with_reason(errors.Unavailable(why), Reason.UNSUPPORTED_COMMANDS)
+                return [error for _ in self.is_read], False
+            return await self._send(cluster, stream, deadline), True
+        except Unanswered as ended:
+            if self.request.HasField("attempt"):
+                cluster.commands.abandon(self.request.keyspace, self.written_keys, stream.end)
+            is_late = ended.status.code is Code.DEADLINE_EXCEEDED
+            read_error = errors.Timeout if is_late else errors.Unavailable
+            return [(read_error if x else Uncertain)(str(ended)) for x in self.is_read], False
+        except StreamEnded as ended:
+            return [unsent_error(address, ended) for _ in self.is_read], False
+        finally:
+            # If the nodes are slow rather than down, the next attempt needs more time.
+            self._least_s = min(2 * (loop.time() - began), _ALLOWANCE_MAX_S)
+            if self.is_blocking:  # Its wait says nothing about the nodes, or the age of its write.
+                self._least_s, self._began_ms = 0, cluster.engine.clock.wall_ms(loop.time())
+
+    def _why_too_old(self, stream: CommandStream) -> str:
+        """Return why a node must not get the request, or "" if it can."""
+        request = self.request
+        if stream.ends_attempts:
+            return ""
+        if request.r or request.ttl_ms or request.expires_ms:
+            return _NO_TERMS
+        return _NO_RETRY if self._attempts and not all(self._is_idempotent) else ""
+
+    async def _send(
+        self, cluster: ClusterConnection, stream: CommandStream, deadline: float
+    ) -> list[Any]:
+        request, left_s = self.request, deadline - asyncio.get_running_loop().time()
+        cluster.commands.address_request(request)
+        request.timeout_ms = max(1, min(int(1_000 * _NODE_SHARE * left_s), (1 << 32) - 1))
+        request.ClearField("attempt")
+        if self.written_keys and stream.ends_attempts:
+            now = stream.timestamp()
+            self._began, request.after = self._began or now, cluster.commands.streams.after
+            if self.can_resume:
+                self._describe(request.attempt, min(self._began, now))
+        self._lacks_call_id = not request.attempt.call_id
+        patience = self._patience(stream)
+        answer = stream.attempt(
+            request, deadline, patience,
+            least_s=self._least_s, is_blocking=self.is_blocking, is_pop=self._is_pop,
+            may_write=bool(self.written_keys) or self.is_blocking,
+        )  # fmt: skip
+        try:
+            response = await answer
+        except asyncio.CancelledError:
+            if not answer.cancelled() and answer.exception() is None:
+                self._drop(cluster, answer.result())
+            raise
+        if isinstance(response, KVError):
+            return [response for _ in self.is_read]
+        if response.HasField("claims"):
+            cluster.commands.confirm(request.keyspace, response.claims, stream)
+            self.call_id = b""  # A retry would pop another item.
+        self.replaced_digest = response.replaced_digest
+        results = [decoded(each) for each in response.replies]
+        for place, result in enumerate(results):
+            if isinstance(result, Uncertain) and self.is_read[place]:
+                results[place] = with_reason(errors.Unavailable(str(result)), result.reason)
+        return results
+
+    def _describe(self, attempt: pb.Attempt, began: int) -> None:
+        """Fill in the attempt that is about to be sent."""
+        attempt.SetInParent()
+        attempt.number = self._attempts
+        if self.call_id:
+            attempt.call_id, attempt.began, attempt.failed_at = self.call_id, began, self._failed_at
+
+    def _patience(self, stream: CommandStream) -> Patience:
+        if self.written_keys and not stream.ends_attempts:
+            return Patience.UNLIMITED
+        if not self.can_resume:
+            return Patience.UNLIMITED if self.is_blocking else Patience.FINAL
+        return Patience.REPEATABLE
+
+    def _drop(self, cluster: ClusterConnection, response: pb.CommandsResponse | KVError) -> None:
+        """Give back the items of a response that has arrived just as its caller was cancelled."""
+        if not isinstance(response, KVError) and response.HasField("claims"):
+            cluster.commands.give_back(self.request.keyspace, response.claims)
+
+    # ---- the results ----
+
+    def _note(self, results: list[Any], *, is_answered: bool) -> bool:
+        """Record the results of an attempt, and return whether another one may follow."""
+        has_run = [not isinstance(x, KVError) or x.outcome == "uncertain" for x in results]
+        written = [at for at, is_read in enumerate(self.is_read) if has_run[at] and not is_read]
+        if written:
+            self._attempts += 1
+            if self._lacks_call_id:
+                self.call_id = b""
+        for place in written:
+            self._may_have_applied[place] = True
+        is_safe = all(map(self._is_repeatable, written))
+        is_useful = any(
+            isinstance(each, _TRANSIENT + _LOCAL) and each.reason not in _FINAL for each in results
+        )
+        should_retry = is_safe and is_useful and self._attempts < ATTEMPTS_MAX
+        if is_answered or not self._is_answered or not should_retry:
+            self._best = results
+        self._is_answered |= is_answered
+        return should_retry
+
+    def _results(self, cluster: ClusterConnection) -> list[Any]:
+        """Return the final results, whose errors describe all attempts."""
+        replies = with_node_ids(cluster, tuple(self._tried.values()))
+        results = list(self._best)
+        if self._attempts and self.call_id and not self._failed_at:
+            self._failed_at = cluster.commands.fence(self.request.keyspace, self.written_keys)
+            self._began = self._began or self._failed_at
+        for place, error in enumerate(results):
+            if not isinstance(error, KVError):
+                continue
+            text = str(error)
+            if isinstance(error, _TRANSIENT) and len({each.answer for each in replies}) > 1:
+                text = f"the command failed on every node that was tried: {format_replies(replies)}"
+            if self._may_have_applied[place]:
+                is_safe = is_idempotent(self._commands[place])
+                text += "" if is_safe or self.call_id else _ADVICE
+                results[place] = Uncertain(errors.MAY_HAVE_APPLIED + text, replies=replies)
+                results[place].retry_safe = is_safe
+            else:
+                outcome: errors.Outcome = None if self.is_read[place] else "not applied"
+                results[place] = type(error)(text, outcome=outcome, replies=replies)
+            is_unsupported = self._has_met_old_node and isinstance(error, _TRANSIENT)
+            results[place].reason = Reason.UNSUPPORTED_COMMANDS if is_unsupported else error.reason
+        return results
+
+
+@dataclass(slots=True)
+class GroupedWrite:
+    """The progress of a write that has a pipeline for each group of its members."""
+
+    remaining: Iterator[Pipeline]
+    current: Pipeline | None = None
+    done: int = 0
+    total: int = 0
+    """The sum of the replies."""
+
+    def failure(self, error: KVError, *, is_push: bool) -> KVError:
+        """Return the error of the whole write, given that of its current group."""
+        if not self.done:
+            return error
+        text = f"only the first {self.done:,} groups of members are confirmed: {error}"
+        whole = with_reason(Uncertain(text, replies=error.replies), error.reason)
+        whole.retry_safe, whole.__cause__ = error.retry_safe and not is_push, error
+        return whole

@@ -1,0 +1,223 @@
+"""Chooses the nodes for data commands, and completes what their attempts leave behind.
+
+Invariants:
+- A write follows every attempt on its keys that this client has given up.
+- The claims of every item that a pop returns are confirmed, through another node if necessary, and
+  those of any other item are given back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
+from typing import Any, Protocol
+
+from kvclient._routing.engine import Engine
+from kvclient._routing.increments import COUNTERS_MAX
+from kvclient._routing.operation import ConnectionState
+from kvclient._transport.command_streams import CommandStream, CommandStreams, End, Patience
+from kvclient.bounds import Bounds
+from kvclient.errors import KVError
+from kvproto import kv_pb2 as pb
+from kvproto.formats.timestamps import LOGICAL_BITS
+from kvproto.policy.counter_writers import CounterWriters
+from kvproto.transport.status import StreamEnded
+from kvproto.transport.tls import TLS
+
+_CONFIRM_S = 20.0
+"""How long a confirmation is repeated. By default, a claim stays for 30 seconds."""
+_CONFIRM_PAUSE_S = 0.05
+_CONFIRMED_MAX = 256
+"""Pops share a confirmation as long as it has at most this many items."""
+_CLOSE_S = 2.0
+"""How long a closing client waits for its confirmations."""
+
+_FINAL = (pb.UNKNOWN_KEYSPACE, pb.INVALID_REQUEST, pb.PERMISSION_DENIED, pb.UNAUTHENTICATED)
+
+Answer = asyncio.Future[pb.CommandsResponse | KVError]
+
+log = logging.getLogger("kvclient")
+
+
+class Owner(Protocol):
+    """The interface that the attempts need from the cluster connection that owns them."""
+
+    engine: Engine
+    bounds: Bounds
+    tls: TLS | None
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the client has been closed."""
+
+    async def pause(self, seconds: float) -> None:
+        """Sleep, but no longer than the client stays open."""
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run a coroutine in a task that is cancelled when the client closes."""
+
+
+class CommandAttempts:
+    """The command streams of one cluster connection, and the state that its calls share."""
+
+    def __init__(self, cluster: Owner, round_trip_s: Callable[[], float] = float) -> None:
+        self._cluster, self._loop = cluster, asyncio.get_running_loop()
+        self.streams = CommandStreams(
+            cluster.tls,
+            silence_s=self._silence_s,
+            max_skew_ms=lambda: cluster.engine.clock.max_skew_ms,
+            on_unwanted=self.give_back,
+            round_trip_s=round_trip_s,
+        )
+        self.field_writers: CounterWriters[Any] = CounterWriters(most=COUNTERS_MAX)
+        """The running totals of this client's increments of hashes' fields."""
+        self._abandoned: dict[tuple[str, bytes], End] = {}
+        """By keyspace and key, the end of the abandoned attempts, until it has passed."""
+        self._received: dict[tuple[CommandStream, str, bytes], list[pb.PopClaims]] = {}
+        """By stream, keyspace and key, the claims whose confirmation has yet to be sent."""
+        self._confirmations: set[asyncio.Task[None]] = set()
+
+    def addresses(self, keyspace: str, key: bytes) -> list[str]:
+        """Return the nodes in a key's order of preference, but those that are failing last."""
+        router = self._cluster.engine.router
+        good: list[str] = []
+        bad: list[str] = []
+        for node in router.coordinators(router.partition(keyspace, key), keyspace):
+            is_bad = node.state >= ConnectionState.DRAINING or node in router.slow
+            (bad if is_bad or self.streams.is_failing(node.address) else good).append(node.address)
+        return good + bad
+
+    def address_request(self, request: pb.CommandsRequest) -> None:
+        """Set the fields of a request that depend on the client's topology and region."""
+        router = self._cluster.engine.router
+        request.consistency = router.consistency
+        request.epoch = router.keyspace_epoch(request.keyspace)
+        request.region = router.region if router.is_multi_region else ""
+
+    def _silence_s(self, address: str) -> float:
+        known = (x.bounds for x in self._cluster.engine.connections if x.address == address)
+        return next(known, self._cluster.bounds).silence_ms / 1_000
+
+    # ---- attempts that got no response ----
+
+    def abandon(self, keyspace: str, keys: list[bytes], end: End) -> None:
+        """Note that an attempt on these keys may write until its end."""
+        for key in keys:
+            known = self._abandoned.get((keyspace, key), end)
+            self._abandoned[keyspace, key] = End(*map(max, known, end))  # type: ignore[arg-type]
+        self._loop.call_at(end.at, self._forget, keyspace, keys, end)
+
+    def _forget(self, keyspace: str, keys: list[bytes], end: End) -> None:
+        self.follow(end)
+        for key in keys:
+            if self._abandoned.get((keyspace, key), end).at <= end.at:
+                self._abandoned.pop((keyspace, key), None)
+
+    async def outlast(self, keyspace: str, keys: Iterable[bytes], deadline: float) -> None:
+        """Make the next write follow the abandoned attempts on some keys.
+
+        That moves the nodes' clocks up to their end, so this waits for the end if there is time.
+        """
+        if not self._abandoned:
+            return
+        ends = [self._abandoned[keyspace, x] for x in keys if (keyspace, x) in self._abandoned]
+        if ends:
+            now = self._loop.time()
+            await self._cluster.pause(min(max(x.at for x in ends) - now, (deadline - now) / 2))
+            self.follow(max(ends))
+
+    def fence(self, keyspace: str, keys: list[bytes]) -> int:
+        """Return a timestamp between the writes of some keys so far and this client's next one."""
+        now = self._loop.time()
+        known = [self._abandoned.get((keyspace, key), End()) for key in keys]
+        until = max(self._cluster.engine.clock.tick(now), self.streams.after, max(known).until)
+        until |= (1 << LOGICAL_BITS) - 1  # A delete covers its whole millisecond.
+        self.abandon(keyspace, keys, End(until, now + 0.001))
+        return until
+
+    def follow(self, end: End) -> None:
+        """Give all later writes of this client timestamps after an attempt's end."""
+        self.streams.after = max(self.streams.after, end.until)
+        self._cluster.engine.clock.tick(self._loop.time(), above=end.until)
+
+    # ---- pop claims ----
+
+    def confirm(self, keyspace: str, claims: pb.PopClaims, stream: CommandStream) -> None:
+        """Begin to confirm that items have arrived.
+
+        The process may exit as soon as the pop has returned, so the first request is sent at once.
+        Pops whose responses have arrived together share it, and the last of them sends it.
+        """
+        if not self._received:
+            self._loop.call_soon(self._send_confirmations)
+        batches = self._received.setdefault((stream, keyspace, claims.key), [])
+        if not batches or len(batches[-1].positions) + len(claims.positions) > _CONFIRMED_MAX:
+            batches.append(pb.PopClaims())
+        batches[-1].MergeFrom(claims)
+        stream.arrived_pops = max(0, stream.arrived_pops - 1)
+        if not stream.arrived_pops:
+            self._send_confirmations()
+
+    def _send_confirmations(self) -> None:
+        received, self._received = self._received, {}
+        for (stream, keyspace, key), batches in received.items():
+            stream.arrived_pops = 0
+            for claims in batches:
+                request, first = pb.CommandsRequest(keyspace=keyspace, confirmed=claims), None
+                if not stream.is_over:
+                    self.address_request(request)
+                    deadline = self._loop.time() + _CONFIRM_S
+                    first = stream.attempt(request, deadline, Patience.REPEATABLE)
+                self._end_claims(request, key, first)
+            if not stream.is_over:
+                stream.flush()
+
+    def give_back(self, keyspace: str, claims: pb.PopClaims) -> None:
+        """Begin to return items that no caller has received."""
+        self._end_claims(pb.CommandsRequest(keyspace=keyspace, returned=claims), claims.key, None)
+
+    async def finish(self) -> None:
+        """Wait briefly for the confirmations that are in flight."""
+        self._send_confirmations()
+        if self._confirmations:
+            await asyncio.wait(self._confirmations, timeout=_CLOSE_S)
+
+    def _end_claims(self, request: pb.CommandsRequest, key: bytes, first: Answer | None) -> None:
+        task = self._cluster.spawn(self._repeat(request, key, first))
+        self._confirmations.add(task)
+        task.add_done_callback(self._confirmations.discard)
+
+    async def _repeat(self, request: pb.CommandsRequest, key: bytes, first: Answer | None) -> None:
+        deadline = self._loop.time() + _CONFIRM_S
+        with suppress(StreamEnded):
+            if first is not None and _is_done(await first):
+                return
+        while self._loop.time() < deadline and not self._cluster.is_closed:
+            for address in self.addresses(request.keyspace, key):
+                with suppress(StreamEnded):
+                    if await self._try(self.streams.stream_to(address), request, deadline):
+                        return
+            await self._cluster.pause(_CONFIRM_PAUSE_S)
+        log.warning(
+            "pop_not_confirmed: pop_in_doubt applies to the item",
+            extra={"keyspace": request.keyspace},
+        )
+
+    async def _try(
+        self, stream: CommandStream, request: pb.CommandsRequest, deadline: float
+    ) -> bool:
+        if not stream.is_ready:
+            await stream.require_response(deadline, 0)
+        self.address_request(request)
+        return stream.ends_attempts and _is_done(
+            await stream.attempt(request, deadline, Patience.REPEATABLE)
+        )
+
+
+def _is_done(response: pb.CommandsResponse | KVError) -> bool:
+    """Return whether a node has ended the claims, or no node could, as in a dropped keyspace."""
+    if isinstance(response, KVError):
+        return False
+    return all(each.error.cause in _FINAL for each in response.replies)

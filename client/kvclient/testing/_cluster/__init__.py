@@ -1,0 +1,1 @@
+"""The base classes of `Cluster`, one for each of its jobs."""

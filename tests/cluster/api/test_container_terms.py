@@ -1,0 +1,183 @@
+"""`r=`, `ttl=` and `Uncertain.resolve` for hashes, sets, sorted sets and lists."""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import kvclient
+from kvclient import Unavailable, Uncertain
+from kvclient.testing import Cluster
+
+pytestmark = pytest.mark.slow
+
+ADDS = {
+    "hash": lambda each, name, **options: each.put(name, b"1", **options),
+    "set": lambda each, name, **options: each.add(name, **options),
+    "sorted_set": lambda each, name, **options: each.put(name, 1, **options),
+    "list": lambda each, name, **options: each.append(name.encode(), **options),
+}
+
+
+@pytest.fixture(scope="module")
+def five():
+    with Cluster(5) as started:
+        yield started
+
+
+@pytest.fixture
+def kit(five):
+    yield five
+    five.reset()
+
+
+def test_every_cart_can_be_changed_and_shown_with_two_of_five_nodes_down(kit):
+    with kit.client(timeout=30) as db:
+        carts = [db.hash(f"cart:{number}") for number in range(30)]
+        for cart in carts:
+            cart.put("figs", b"1", ttl=600)
+        kit.kill("n1", "n2")
+        for cart in carts:
+            cart.put("plums", b"2", ttl=600)
+            assert dict(cart.items(r=1)) == {b"figs": b"1", b"plums": b"2"}
+        lost = next(x for x in carts if {"n1", "n2"} <= {*kit.replicas_of(x.key)})
+        with pytest.raises(Unavailable):
+            lost.get("figs", timeout=1)
+
+
+def test_a_cart_can_be_changed_and_shown_on_both_sides_of_a_network_partition(kit):
+    sides = {"a": ("n1", "n2"), "b": ("n3", "n4", "n5")}
+    keys = (f"cart:{number}" for number in range(100))
+    key = next(x for x in keys if len({"n1", "n2"} & {*kit.replicas_of(x)}) == 1)
+    for name, nodes in sides.items():
+        kit.route(name).reach(*nodes)
+    kit.partition(list(sides.values()))
+    for name in sides:
+        with kvclient.Client(kit.route(name).url, timeout=30) as db:
+            db.hash(key).put(name, b"1")
+            assert dict(db.hash(key).items(r=1)) == {name.encode(): b"1"}
+    kit.heal()
+    with kit.client(timeout=30) as db:
+        assert dict(db.hash(key).items(r=3)) == {b"a": b"1", b"b": b"1"}
+
+
+def test_concurrent_writes_with_a_ttl_keep_it_through_a_kill_and_expire_with_their_key(kit):
+    def fill(number):
+        with kit.client(timeout=30) as db:
+            for step in range(20):
+                if (number, step) == (0, 10):
+                    kit.kill(kit.replicas_of("hash")[0])
+                for kind in ("hash", "set", "sorted_set"):
+                    ADDS[kind](getattr(db, kind)(kind), f"{number}-{step}", ttl=600)
+
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(fill, range(3)))
+    with kit.client(timeout=30) as db:
+        ADDS["list"](db.list("list"), "job", ttl=600)
+        handles = [getattr(db, kind)(kind) for kind in ADDS]
+        assert [len(each) for each in handles] == [60, 60, 60, 1]
+        assert all(500 < each.ttl() <= 601 for each in handles)
+        kit.advance(700)
+        for kind, handle in zip(ADDS, handles, strict=True):
+            ADDS[kind](handle, "new")
+            assert (len(handle), handle.ttl()) == (1, float("inf"))
+
+
+def test_resolve_completes_typed_writes_once_and_leaves_later_ones_alone(kit):
+    route = kit.route()
+    with kit.client(timeout=30) as db, kvclient.Client(route.url, timeout=30) as far:
+        db.list("jobs").extend([b"first", b"second"])
+        calls = {
+            "incr": lambda **x: far.hash("cart").incr("figs", 2, **x),
+            "put": lambda **x: far.hash("other").put("plums", b"1", **x),
+            "score": lambda **x: far.sorted_set("scores").incr("ann", 3, **x),
+            "pop": lambda **x: far.list("jobs").popleft(**x),
+        }
+        errors = {}
+        for name, call in calls.items():
+            for key in ("cart", "other", "scores", "jobs"):
+                far.hash(key).exists()  # The write is sent at once only on a stream in use.
+            route.drop_replies()
+            with pytest.raises(Uncertain) as caught:
+                call(timeout=0.5)
+            errors[name] = caught.value
+            route.heal()
+        del db.hash("other")["plums"]
+        for _ in range(2):
+            results = {name: error.resolve() for name, error in errors.items()}
+            assert results == {"incr": 2, "put": None, "score": 3, "pop": b"first"}
+        assert (dict(db.hash("cart")), dict(db.hash("other"))) == ({b"figs": b"2"}, {})
+        assert (dict(db.sorted_set("scores")), [*db.list("jobs")]) == ({b"ann": 3}, [b"second"])
+
+
+LATER_WRITES = {
+    "put, put": (lambda x: x.put("a", 2), lambda x: x.put("a", 3), {"a": 3}),
+    "put, discard": (lambda x: x.put("b", 2), lambda x: x.discard("b"), {"a": 1}),
+    "put, clear": (lambda x: x.put("b", 2), lambda x: x.clear(), {}),
+    "put, other": (lambda x: x.put("a", 2), lambda x: x.put("b", 3), {"a": 2, "b": 3}),
+    "discard, put": (lambda x: x.discard("a"), lambda x: x.put("a", 3), {"a": 3}),
+    "clear, put": (lambda x: x.clear(), lambda x: x.put("b", 3), {"b": 3}),
+    "setdefault": (lambda x: x.setdefault("b", 2), lambda x: x.discard("b"), {"a": 1}),
+    "expire": (lambda x: x.expire(0.05), lambda x: x.expire(600), {"a": 1}),
+}
+
+
+@pytest.mark.parametrize("kind", ["hash", "sorted_set"])
+def test_a_resolved_write_that_was_never_applied_yields_to_later_ones(kit, kind):
+    results = {}
+    with kit.client(timeout=30) as db:
+        for name, (first, later, expected) in LATER_WRITES.items():
+            for fault in kit.each_fault(only=3):
+                (handle := getattr(db.as_json(), kind)(name)).put("a", 1)
+                with fault:
+                    try:
+                        first(handle)
+                    except Uncertain as error:
+                        later(handle)
+                        error.resolve()
+                        time.sleep(0.06)
+                        results[name] = fault.outcome, dict(handle.items())
+            assert results[name] == ("uncertain and never applied", expected), name
+
+
+def test_a_list_can_be_read_from_its_only_replica(kit):
+    with kit.client(timeout=30) as db:
+        db.list("jobs").extend([b"a", b"b"])
+        db.wait_converged()
+        kit.kill(*{*kit.running} - {kit.replicas_of("jobs")[-1]})
+        assert (db.list("jobs").range(r=1), db.list("jobs").length(r=1)) == ([b"a", b"b"], 2)
+
+
+def test_wrong_clocks_of_a_client_and_a_node_lose_no_typed_write(kit, monkeypatch):
+    for name in ("time", "time_ns"):
+        real = getattr(time, name)
+        monkeypatch.setattr(time, name, lambda real=real: real() // 2)
+    kit.skew(kit.replicas_of("cart")[0], -5_000)
+    with kit.client(timeout=30) as db:
+        cart = db.hash("cart")
+        for number in range(10):
+            if number == 5:
+                kit.pause(kit.replicas_of("cart")[0])
+            cart.clear()
+            cart.put("figs", b"1", ttl=600)
+            assert cart.incr("figs", number) == number + 1
+        kit.resume()
+        assert dict(cart.items(r=3)) == {b"figs": b"10"}
+
+
+@pytest.mark.parametrize("name", ["incr", "pop"])
+def test_increments_and_pops_count_once_in_each_fault(kit, name):
+    with kit.client(timeout=30) as db:
+        call = {"incr": lambda: db.hash("h").incr("n"), "pop": db.list("l").popleft}[name]
+        for fault in kit.each_fault():
+            db.list("l").extend([b"1", b"2"])
+            with fault:
+                try:
+                    result = call()
+                except Uncertain as error:
+                    result = error.resolve()
+                except (Unavailable, kvclient.Timeout):
+                    result = call()
+            left = (dict(db.hash("h")), [*db.list("l")])
+            expected = ({b"n": b"1"}, [b"1", b"2"]) if name == "incr" else ({}, [b"2"])
+            assert (int(result), left) == (1, expected)

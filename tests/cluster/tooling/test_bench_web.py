@@ -1,0 +1,40 @@
+"""The benchmarks of a web request's calls, on real processes."""
+
+from __future__ import annotations
+
+import json
+import shutil
+
+import pytest
+
+from bench import page, web_calls
+from bench.__main__ import main
+from kvnode.bench.machine import ROOT
+
+pytestmark = [pytest.mark.slow, pytest.mark.long]
+
+
+def test_every_web_call_is_measured_on_both_checkouts(tmp_path):
+    kept = tmp_path / "result.json"
+    words = ["--callers", "2", "--keys", "3", "--seconds", "0.001", "--rounds", "1"]
+    words += ["--baseline", str(ROOT), "--dir", str(tmp_path), "--json", str(kept)]
+    assert main(["web-calls", *words]) == 0
+    result = json.loads(kept.read_text())
+    assert [row["call"] for row in result["rows"]] == [*web_calls.CALLS]
+    assert all(row["p50_ms"].keys() == {"own", "baseline"} for row in result["rows"])
+    assert list(tmp_path.iterdir()) == [kept]
+
+
+@pytest.mark.parametrize("store", ["kvnode", "sentinel"])
+def test_shop_outlasts_a_frozen_node_and_becomes_a_section(store, tmp_path):
+    if store == "sentinel" and not shutil.which("redis-server"):
+        pytest.skip("redis-server is not installed")
+    kept = tmp_path / "result.json"
+    words = ["--stores", store, "--faults", "freeze", "--callers", "2", "--seconds", "1"]
+    assert main(["shop", *words, "--timeout-s", "30", "--json", str(kept)]) == 0
+    result = json.loads(kept.read_text())
+    (row,) = result["rows"]
+    assert row["p99 ms"] > 0
+    if store == "sentinel":  # kvclient does not retry an append that may have been applied.
+        assert row["failed"] == 0
+    assert f"| {store} | freeze |" in page.render([(kept.name, result)])[0]

@@ -1,0 +1,36 @@
+"""The client's typed calls succeed and take effect once, whichever fault hits their node."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.sim.run import run
+from tests.sim.workloads.generate import RETRY_SEEDS, generate
+from tests.sim.workloads.retry_plans import FAULTS
+from tests.support.scale import scaled
+from tests.support.seeds import derive, run_seed
+from tests.support.tiers import long_except
+
+pytestmark = pytest.mark.slow
+
+IN_CI = [FAULTS.index(name) for name in ("pause", "split")]
+
+
+@pytest.mark.parametrize("number", long_except(range(len(FAULTS) * scaled(1, soak=12)), *IN_CI))
+def test_random_plan_of_retried_calls_breaks_no_invariant(number):
+    seed = RETRY_SEEDS + derive(run_seed(), "retried calls") % (1 << 32)
+    seed += len(FAULTS) - seed % len(FAULTS) + number
+    verdict = run(generate(seed))
+    violation = verdict.violation
+    assert violation is None, f"{violation.message}\npython -m tests.sim --seed {seed} --shrink"
+    assert verdict.faults.total() >= 1
+
+
+def test_a_plan_of_retried_calls_has_the_same_trace_in_each_run():
+    plan = generate(RETRY_SEEDS + 3)
+    plan = plan.without(each.id for each in plan.operations if "owned" in each.key)
+    assert run(plan).digest == run(plan).digest
+
+
+def test_long_run_meets_every_fault():
+    assert len({8 * number % len(FAULTS) for number in range(len(FAULTS))}) == len(FAULTS)

@@ -1,0 +1,1 @@
+"""The table of every public data call against every single fault, on real processes."""

@@ -1,0 +1,47 @@
+"""Tests of how the shop benchmark counts, with a store in memory that misbehaves."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from contextlib import nullcontext
+
+import pytest
+
+from bench import shop
+
+pytestmark = pytest.mark.slow
+
+
+class FaultyShop:
+    """Loses an item and a job, doubles a job, and fails two pushes, one after applying it."""
+
+    def __init__(self):
+        self.carts, self.queue = defaultdict(set), []
+
+    async def log_in(self, session):
+        pass
+
+    async def renew(self, session):
+        return True
+
+    async def read_cart(self, cart):
+        return self.carts[cart]
+
+    async def add_item(self, cart, item):
+        if item != b"0:0":
+            self.carts[cart].add(item)
+
+    async def push(self, job):
+        self.queue += [job] * {b"0:1": 0, b"0:2": 2, b"0:3": 0}.get(job, 1)
+        if job in (b"0:3", b"0:4"):
+            raise TimeoutError
+
+    async def jobs(self, start, count):
+        return self.queue[start : start + count]
+
+
+def test_only_acknowledged_writes_count_as_lost_and_extra_jobs_count_as_doubled():
+    plan = shop.Plan(callers=1, seconds=0.3, timeout_s=5, down_after_ms=1_000)
+    row = asyncio.run(shop.run(nullcontext(FaultyShop()), plan, lambda: None, print))
+    assert (row["failed"], row["lost"], row["doubled"]) == (2, 2, 1)

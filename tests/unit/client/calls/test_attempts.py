@@ -1,0 +1,139 @@
+"""When the client gives up an attempt of a data command, and what its retry carries."""
+
+import asyncio
+from itertools import pairwise
+
+import pytest
+
+import kvclient
+from kvproto import kv_pb2 as pb
+from kvproto.formats.reasons import Reason
+from kvproto.formats.timestamps import ms_of_hlc
+from tests.support.fakes.command_nodes import DIES, FREEZES, Node, on_nodes
+
+ONE = [pb.CommandReply(integer=1)]
+CLAIMS = pb.PopClaims(key=b"k", positions=[b"p"], versions=[7])
+
+
+def run(nodes, command, **options):
+    (result,), seconds = on_nodes(nodes, lambda each: each.run(command, **options))
+    return result, seconds
+
+
+@pytest.mark.parametrize("fault", [DIES, FREEZES])
+@pytest.mark.parametrize("command", ["DEL k", "HSET k f v", "PEXPIRE k 5", "ZINCRBY k 1 a"])
+def test_a_retry_follows_the_end_of_the_first_attempt_within_a_second(command, fault):
+    failed, other = nodes = Node(fault), Node(ONE)
+    result, seconds = run(nodes, command)
+    (first,), (retry,) = failed.requests, other.requests
+    assert (result, seconds < 1) == (1, True)
+    assert retry.until > retry.after >= failed.end
+    assert (first.attempt.number, retry.attempt.number) == (0, 1)
+    assert retry.attempt.call_id == first.attempt.call_id
+
+
+def test_a_read_leaves_a_frozen_node_within_a_second_and_later_calls_avoid_it():
+    async def test(connection):
+        return [await connection.run("HLEN k") for _ in range(50)]
+
+    frozen, _ = nodes = Node(FREEZES), Node(ONE)
+    results, seconds = on_nodes(nodes, test)
+    assert (results, len(frozen.requests), seconds < 1) == ([[1]] * 50, 1, True)
+
+
+@pytest.mark.parametrize("slowness", [{"run_s": 20}, {"round_trip_s": 0.3}], ids=str)
+def test_a_slow_or_distant_node_that_responds_keeps_its_calls(slowness):
+    async def test(connection):
+        return await asyncio.gather(*(connection.run(f"DEL k{n}") for n in range(100)))
+
+    slow, other = nodes = Node(ONE, **slowness), Node(ONE)
+    results, _ = on_nodes(nodes, test)
+    assert (results, len(slow.requests), other.requests) == ([[1]] * 100, 100, [])
+
+
+def test_a_patient_client_extends_an_attempt_before_the_limit_of_its_allowance():
+    async def test(connection):
+        connection.bounds = kvclient.Bounds(silence_ms=600_000)
+        return await connection.run("DEL k", timeout_s=200)
+
+    slow = Node(ONE, run_s=100)
+    assert on_nodes([slow], test)[0] == [1]
+    ends = [ms_of_hlc(each.until) for each in slow.messages if each.until]
+    assert len(ends) > 3 and all(b - a < 30_000 for a, b in pairwise(ends))
+
+
+def test_a_client_that_is_further_away_than_the_first_allowance_succeeds():
+    result, _ = run([Node(ONE, round_trip_s=1.2) for _ in range(3)], "DEL k", timeout_s=5)
+    assert result == 1
+
+
+def test_a_write_after_a_failed_call_follows_the_end_of_that_call():
+    async def test(connection):
+        (error,) = await connection.run("DEL k", timeout_s=0.05)
+        return error, await connection.run("HSET k f v")
+
+    frozen, other = nodes = Node(FREEZES), Node(ONE)
+    (error, result), _ = on_nodes(nodes, test)
+    assert (type(error), result) == (kvclient.Uncertain, [1])
+    assert other.requests[-1].after >= frozen.requests[0].until
+
+
+def test_a_push_is_not_entrusted_to_a_node_that_froze_before_the_call():
+    async def test(connection):
+        await connection.run("LLEN k")
+        frozen.is_frozen = True
+        await asyncio.sleep(1)
+        return await connection.run("RPUSH k a")
+
+    frozen, other = nodes = Node(ONE), Node(ONE)
+    result, seconds = on_nodes(nodes, test)
+    assert (result, len(frozen.requests), len(other.requests), seconds < 2) == ([1], 1, 1, True)
+
+
+def test_a_push_whose_node_freezes_is_uncertain_and_the_error_says_what_to_do():
+    _, other = nodes = Node(FREEZES), Node(ONE)
+    error, seconds = run(nodes, "RPUSH k a")
+    assert (type(error), other.requests, seconds < 1) == (kvclient.Uncertain, [], True)
+    assert "read the key" in str(error)
+
+
+def test_a_pop_is_confirmed_before_it_returns_and_again_elsewhere_if_its_node_freezes():
+    async def test(connection):
+        popping = asyncio.ensure_future(connection.run("LPOP k"))
+        await asyncio.sleep(0.1)
+        first.is_frozen = True
+        await popping
+        assert first.messages[-1].confirmed == CLAIMS
+        await connection.commands.finish()
+
+    first, other = nodes = Node(ONE, claims=CLAIMS, run_s=0.2), Node(ONE)
+    on_nodes(nodes, test)
+    assert [each.confirmed for each in other.messages if each.HasField("confirmed")] == [CLAIMS]
+
+
+def test_an_item_that_arrives_after_its_caller_has_left_is_given_back():
+    async def test(connection):
+        await connection.run("LPOP k", timeout_s=0.1)
+        await asyncio.sleep(1)
+
+    on_nodes([node := Node(ONE, claims=CLAIMS, run_s=0.2)], test)
+    assert [each.returned for each in node.messages if each.HasField("returned")] == [CLAIMS]
+    assert not any(each.HasField("confirmed") for each in node.messages)
+
+
+@pytest.mark.parametrize("ages", [(False, True), (True, False)], ids=["to old", "from old"])
+def test_a_pop_is_not_repeated_if_either_node_is_too_old_to_know_its_id(ages):
+    _, other = nodes = Node(DIES, is_old=ages[0]), Node(ONE, is_old=ages[1])
+    error, _ = run(nodes, "LPOP k", timeout_s=1)
+    assert (type(error), other.requests) == (kvclient.Uncertain, [])
+
+
+@pytest.mark.parametrize(
+    ("command", "terms"), [("HSET k f v", {"ttl": 60}), ("HLEN k", {"r": 1})], ids=["ttl", "r"]
+)
+def test_a_node_that_would_ignore_ttl_or_r_does_not_get_the_call(command, terms):
+    old = Node(ONE, is_old=True)
+    assert run([old, Node(ONE)], command, **terms)[0] == 1
+    error, _ = run([old], command, **terms)
+    assert (type(error), error.reason) == (kvclient.Unavailable, Reason.UNSUPPORTED_COMMANDS)
+    assert old.requests == []

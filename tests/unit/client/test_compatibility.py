@@ -1,0 +1,48 @@
+"""The public names and signatures of kvclient and its test kit, compared with the last release."""
+
+import shutil
+
+import griffe
+import pytest
+
+from tests.support.processes.releases import RELEASES, ROOT, unpack
+
+pytestmark = pytest.mark.slow
+
+
+def load(tree):
+    paths = [tree / "client", tree / "proto"]
+    return griffe.load("kvclient", search_paths=paths, resolve_aliases=True, resolve_external=True)
+
+
+def breaks(released, tree):
+    """Return the changes that a program could notice. The value of a constant may change."""
+    return [
+        each.explain()
+        for each in griffe.find_breaking_changes(released, load(tree))
+        if each.kind is not griffe.BreakageKind.ATTRIBUTE_CHANGED_VALUE
+    ]
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory):
+    *_, latest = RELEASES.values()
+    return load(unpack(latest, tmp_path_factory.mktemp("release")).path)
+
+
+def test_every_public_name_and_signature_of_the_latest_release_still_works(released):
+    assert breaks(released, ROOT) == []
+
+
+def test_the_comparison_covers_inherited_methods_and_the_modules_of_the_kit(released, tmp_path):
+    for package in ("client/kvclient", "proto/kvproto"):
+        shutil.copytree(ROOT / package, tmp_path / package, ignore=lambda *_: ["__pycache__"])
+    for name, old, new in (
+        ("_api/counters.py", "def decr(", "def decrement("),
+        ("_api/containers/hashes.py", "*fields: Key, ttl: TTL = None", "*fields: Key, ttl: TTL"),
+        ("testing/certificates.py", "def make_certificates(", "def _make_certificates("),
+    ):
+        file = tmp_path / "client/kvclient" / name
+        file.write_text(file.read_text().replace(old, new))
+    found = "\n".join(breaks(released, tmp_path))
+    assert [x for x in ("decr", "discard", "make_certificates") if x not in found] == []
