@@ -69,6 +69,12 @@ def test_only_the_original_store_at_its_own_place_returns_after_a_move() -> None
         assert incarnations.judge("n2", original, again)
 
 
+def test_the_copy_stays_out_if_the_returning_original_has_met_another_peer_first() -> None:
+    copy = accepted(KNOWN, start_number=6, earlier=[22])
+    original = accepted(copy, place=HERE, incarnation=44, start_number=7, earlier=[33, 22])
+    assert incarnations.judge("n2", original, hello(incarnation=55, start_number=7, earlier=[33]))
+
+
 def test_the_original_does_not_return_once_it_was_declared_lost() -> None:
     restored = accepted(KNOWN, restored=True, earlier=[22])
     assert incarnations.judge("n2", restored, hello(place=HERE, incarnation=44, earlier=[22]))
