@@ -147,6 +147,8 @@ class ListMemory:
     pass_error: CommandError | None = None
     passed_ms: int = 0
     pass_took_ms: int = 0
+    pass_pages: int = 0
+    """The number of pages that the latest pass has requested."""
 
     def invalidate(self) -> None:
         """Have commands wait for a new pass. The stretches stay, because a pass only adds some."""

@@ -24,6 +24,10 @@ PAGE_ITEMS = 128
 _INTERVAL_MIN_MS, _INTERVAL_MAX_MS = 1_000, 600_000
 _REST_TIMES, _SUSPECT_REST_TIMES = 20, 4
 """The time between two passes, as a multiple of the time that the last one took."""
+_PAGE_MS_MAX = 100
+"""The most that one page adds to the time of a pass. A longer wait was for a stalled or overloaded
+node, and must not make a short list count as large.
+"""
 _ALL = Span(FIRST)
 
 
@@ -80,14 +84,15 @@ def _run(session: Session, key: bytes, ended: asyncio.Event) -> Steps[None]:
             memory.pass_error = error.with_traceback(None)
         finally:
             memory.passing, memory.passed_ms = None, host.wall_ms()
-            memory.pass_took_ms = max(0, memory.passed_ms - began_ms)
+            took_ms = max(0, memory.passed_ms - began_ms)
+            memory.pass_took_ms = min(took_ms, memory.pass_pages * _PAGE_MS_MAX)
             ended.set()
 
 
 def count(session: Session, name: bytes, memory: ListMemory) -> Steps[bool]:
     """Make one pass. Return False if the memory was invalidated before it ended."""
     host, invalidations = session.host, memory.invalidations
-    memory.is_suspect = False
+    memory.is_suspect, memory.pass_pages = False, 1
     key = TypedKey(session, name, KeyType.LIST, writes=True)  # A push may be waiting for this.
     key.now_ms = memory.judged_ms
     with memory.watch() as watch:
@@ -110,6 +115,7 @@ def count(session: Session, name: bytes, memory: ListMemory) -> Steps[bool]:
             if memory.is_counted:
                 yield from sleep(min(1.0, max(0, host.wall_ms() - began_ms) / 1_000))
             began_ms = host.wall_ms()
+            memory.pass_pages += 1
             page = yield from key.page(_ALL, PAGE_ITEMS, page.cursor)
     return False
 

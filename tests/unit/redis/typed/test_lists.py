@@ -11,6 +11,7 @@ from kvnode.core.ring.rights import Right, Role, User
 from kvnode.core.settings import Limits
 from kvnode.core.typed_keys import MEMBER_MARK, KeyType
 from kvnode.redis.commands import lists
+from kvnode.redis.procedures.steps import sleep
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state import list_entries, list_memory
 from kvnode.redis.state.list_entries import CLAIM_BYTES, FIRST, Claim, Destination
@@ -429,12 +430,21 @@ async def test_a_pass_finds_an_item_that_arrives_behind_the_head(site):
     assert await redis("LPOP", "k", 9) == [b"late", b"b"]
 
 
-def test_a_returning_home_notices_that_another_has_served_the_list(no_passes, monkeypatch):
-    monkeypatch.setattr(passes, "has_just_had_long_pass", lambda *_: False)
+@pytest.mark.parametrize("stall_s", [0, pytest.param(1.1, marks=pytest.mark.slow)])
+def test_a_returning_home_notices_that_another_has_served_the_list(no_passes, monkeypatch, stall_s):
+    """A stall during the home's last pass must not make it treat the list as a large one."""
+    stalls_s, count = [stall_s], passes.count
+
+    def count_after_a_stall(*arguments):
+        yield from sleep(stalls_s.pop() if stalls_s else 0)
+        return (yield from count(*arguments))
+
+    monkeypatch.setattr(passes, "count", count_after_a_stall)
 
     async def test(site):
         redis = site.connect()
         await redis("RPUSH", "k", "a", "b", "c")
+        await eventually(redis, 3, "LLEN", "k")
         first = await replace_home(site)
         assert await redis.pipeline("LPOP k", "LPUSH k x y", "RPUSH k z") == [b"a", 4, 5]
         await replace_home(site)
