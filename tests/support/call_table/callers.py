@@ -101,7 +101,8 @@ class Caller:
         try:
             yield
         except Exception as error:  # noqa: BLE001 (the table reports all its cells)
-            self.allowed, self.is_certain = [*self.allowed, state], False
+            partly = self.row.subject.partly(self.allowed[0], state) if may_be_uncertain else ()
+            self.allowed, self.is_certain = [*self.allowed, *partly, state], False
             if not (may_be_uncertain and isinstance(error, Uncertain)):
                 self.problems.append(f"{what} raised {_brief.repr(error)}")
         else:

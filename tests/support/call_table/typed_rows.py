@@ -7,6 +7,7 @@ import operator
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
+from itertools import combinations
 from unittest.mock import ANY
 
 from tests.support.call_table.rows import LONG_TTL_S, UNCHANGED, OneOf, Row, Subject
@@ -33,6 +34,15 @@ def _change_list(handle, _key, old, new) -> None:
     handle.extend(new)
 
 
+def _partial_pushes(old, new) -> Iterator[list]:
+    """Yield the lists that hold only some items of a push, each at most once and in its place."""
+    is_right = new[: len(old)] == old
+    pushed = new[len(old) :] if is_right else new[: max(0, len(new) - len(old))]
+    for count in range(1, len(pushed)):
+        for some in combinations(pushed, count):
+            yield [*old, *some] if is_right else [*some, *old]
+
+
 def _change_estimate(handle, _key, old, new) -> None:
     if new < old:
         handle.delete()
@@ -51,7 +61,9 @@ def _subject(kind: str, read: Callable, change: Callable, empty: object) -> Subj
 HASH = _subject("hash", lambda handle: dict(iter(handle.items())), _change_mapping, {})
 SORTED_SET = _subject("sorted_set", lambda handle: dict(handle.range()), _change_mapping, {})
 SET = _subject("set", lambda handle: set(iter(handle)), _change_set, set())
-LIST = _subject("list", lambda handle: handle.range(), _change_list, [])
+LIST = replace(
+    _subject("list", lambda handle: handle.range(), _change_list, []), partly=_partial_pushes
+)
 _HYPERLOGLOG = _subject("hyperloglog", len, _change_estimate, 0)
 _SET_SIZE = _subject(
     "set",
@@ -87,7 +99,10 @@ def _with_expiry(subject: Subject) -> Subject:
     def read(handle, key):
         return subject.read(handle, key), handle.ttl() not in (None, math.inf)
 
-    return replace(subject, read=read, change=change, empty=(subject.empty, False))
+    def partly(old, new):  # The TTL is written before the members.
+        return [(each, new[1]) for each in (old[0], *subject.partly(old[0], new[0])) if each]
+
+    return replace(subject, read=read, change=change, empty=(subject.empty, False), partly=partly)
 
 
 def _container_rows(cls: str, subject: Subject, before, **refill) -> Iterator[Row]:
