@@ -457,9 +457,12 @@ class TypedKey:
         except CommandError:
             return  # The removal has succeeded, and the cleanup job checks the key later.
 
-    def require_storable(self, name: bytes, value: bytes) -> None:
-        """Raise CommandError if a member is too large. Call this before a command's first write."""
-        if len(value) > (limit := self.session.host.limits.value_bytes):
+    def require_storable(self, name: bytes, value: bytes, *, added_bytes: int = 0) -> None:
+        """Raise CommandError if a member is too large. Call this before a command's first write.
+
+        `added_bytes` are stored with the value, such as the score of a sorted set's member.
+        """
+        if len(value) > (limit := self.session.host.limits.value_bytes - added_bytes):
             what = f"a member of a {self.key_type.label}"
             raise CommandError(f"{what} must be at most {limit:,} bytes, got {len(value):,}")
         if (excess := len(self.key) + len(MEMBER_MARK) + len(name) - KEY_BYTES_MAX) > 0:

@@ -44,8 +44,8 @@ Rescore = Callable[[float | None], float | None]
 
 def require_storable(session: Session, name: bytes, members: Iterable[bytes]) -> None:
     """Raise CommandError if a member is too large. Call this before a command's first write."""
-    longest = Scored(0, max(members, key=len))
-    TypedKey(session, name, KeyType.SORTED_SET).require_storable(b"", longest.value)
+    key, score_bytes = TypedKey(session, name, KeyType.SORTED_SET), len(Scored(0, b"").value)
+    key.require_storable(b"", max(members, key=len), added_bytes=score_bytes)
 
 
 def add(

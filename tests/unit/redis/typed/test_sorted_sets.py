@@ -144,7 +144,8 @@ async def test_sorted_sets_combine_with_sets_and_replace_the_destination(site):
 async def test_a_member_that_is_too_large_is_refused_before_any_write(site):
     redis, members = site.connect(), [(n, n) for n in range(200)]
     reply = await redis("ZADD", "k", *arguments_of(members), 1, b"x" * site.limits.value_bytes)
-    assert isinstance(reply, Error) and "at most" in reply.text
+    size = site.limits.value_bytes
+    assert isinstance(reply, Error) and f"at most {size - 8:,} bytes, got {size:,}" in reply.text
     assert await redis("EXISTS", "k") == 0
 
 
