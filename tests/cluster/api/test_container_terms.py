@@ -6,8 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import kvclient
-from kvclient import Unavailable, Uncertain
+from kvclient import Bounds, Unavailable, Uncertain
 from kvclient.testing import Cluster
+from tests.support.processes.nodes import until
 
 pytestmark = pytest.mark.slow
 
@@ -36,13 +37,14 @@ def test_every_cart_can_be_changed_and_shown_with_two_of_five_nodes_down(kit):
         carts = [db.hash(f"cart:{number}") for number in range(30)]
         for cart in carts:
             cart.put("figs", b"1", ttl=600)
+        db.wait_converged()
         kit.kill("n1", "n2")
         for cart in carts:
             cart.put("plums", b"2", ttl=600)
             assert dict(cart.items(r=1)) == {b"figs": b"1", b"plums": b"2"}
         lost = next(x for x in carts if {"n1", "n2"} <= {*kit.replicas_of(x.key)})
         with pytest.raises(Unavailable):
-            lost.get("figs", timeout=1)
+            lost.get("figs", timeout=3)
 
 
 def test_a_cart_can_be_changed_and_shown_on_both_sides_of_a_network_partition(kit):
@@ -84,8 +86,8 @@ def test_concurrent_writes_with_a_ttl_keep_it_through_a_kill_and_expire_with_the
 
 
 def test_resolve_completes_typed_writes_once_and_leaves_later_ones_alone(kit):
-    route = kit.route()
-    with kit.client(timeout=30) as db, kvclient.Client(route.url, timeout=30) as far:
+    route, bounds = kit.route(), Bounds(silence_ms=1_000)  # A busy node needs a long attempt.
+    with kit.client(timeout=30) as db, kvclient.Client(route.url, timeout=30, bounds=bounds) as far:
         db.list("jobs").extend([b"first", b"second"])
         calls = {
             "incr": lambda **x: far.hash("cart").incr("figs", 2, **x),
@@ -99,9 +101,10 @@ def test_resolve_completes_typed_writes_once_and_leaves_later_ones_alone(kit):
                 far.hash(key).exists()  # The write is sent at once only on a stream in use.
             route.drop_replies()
             with pytest.raises(Uncertain) as caught:
-                call(timeout=0.5)
+                call(timeout=1.5)
             errors[name] = caught.value
             route.heal()
+        until(lambda: "plums" in db.hash("other"), what="the uncertain put")
         del db.hash("other")["plums"]
         for _ in range(2):
             results = {name: error.resolve() for name, error in errors.items()}

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import pytest
 
 import kvclient
-from kvclient import ExpiresAt, PartialFailure, Unavailable, Uncertain
+from kvclient import Bounds, ExpiresAt, PartialFailure, Unavailable, Uncertain
 from kvclient.testing import Cluster
 from kvproto.formats.parts import MARK
 from kvproto.formats.reasons import Reason
@@ -16,6 +16,8 @@ pytestmark = pytest.mark.slow
 
 MARKED = MARK + b"?"
 LARGE = bytes(range(256)) * 4_000
+SHORT_S = 0.5
+"""The timeout of a write that gets no response. A busy machine must send the write within it."""
 
 
 @dataclass
@@ -78,9 +80,13 @@ def route(kit):
 
 @pytest.fixture
 def distant(kit, route):
-    """A client whose requests or replies a test can drop."""
+    """A client whose requests or replies a test can drop.
+
+    It suspects no node meanwhile, so it sends every write, and each outcome is uncertain.
+    """
     kit.empty()
-    with kvclient.Client(route.url, timeout=30) as client:
+    bounds = Bounds(silence_ms=10_000, reset_ms=10_000)
+    with kvclient.Client(route.url, timeout=30, bounds=bounds) as client:
         client.put_many({f"warm{number}": b"" for number in range(30)})
         yield client
 
@@ -142,15 +148,15 @@ def test_resolved_writes_count_once_and_leave_later_ones_alone(db, route, distan
     db.put_many(dict.fromkeys(["deleted", "touched"], b"old"))
     getattr(route, fault)()
     errors = [
-        uncertain(distant.put, "replaced", b"first", timeout=0.1),
-        uncertain(distant.put, "removed", b"first", timeout=0.1),
-        uncertain(distant.delete, "deleted", timeout=0.1),
-        uncertain(distant.touch, "touched", ttl=60, timeout=0.1),
-        increment := uncertain(distant.incr, "count", 5, timeout=0.1),
+        uncertain(distant.put, "replaced", b"first", timeout=SHORT_S),
+        uncertain(distant.put, "removed", b"first", timeout=SHORT_S),
+        uncertain(distant.delete, "deleted", timeout=SHORT_S),
+        uncertain(distant.touch, "touched", ttl=60, timeout=SHORT_S),
+        increment := uncertain(distant.incr, "count", 5, timeout=SHORT_S),
     ]
     with pytest.raises(PartialFailure) as batch:
-        distant.put_many({"a": b"1", "b": b"2"}, timeout=0.1)
-    assert not uncertain(increment.resolve, timeout=0.05).retry_safe
+        distant.put_many({"a": b"1", "b": b"2"}, timeout=SHORT_S)
+    assert not uncertain(increment.resolve, timeout=SHORT_S).retry_safe
     route.heal()
     db.put_many(dict.fromkeys(["replaced", "deleted", "touched"], b"later"))
     distant.delete("removed")
@@ -165,8 +171,8 @@ def test_resolved_writes_count_once_and_leave_later_ones_alone(db, route, distan
 
 def test_a_write_is_not_resolved_into_a_keyspace_that_was_emptied_since(kit, db, route, distant):
     route.cut()
-    errors = [uncertain(distant.put, "k", b"v", timeout=0.1)]
-    errors.append(uncertain(distant.incr, "n", timeout=0.1))
+    errors = [uncertain(distant.put, "k", b"v", timeout=SHORT_S)]
+    errors.append(uncertain(distant.incr, "n", timeout=SHORT_S))
     route.heal()
     kit.empty()
     for error in errors:
@@ -176,8 +182,8 @@ def test_a_write_is_not_resolved_into_a_keyspace_that_was_emptied_since(kit, db,
 
 def test_a_late_resolve_says_so_and_changes_nothing(kit, db, route, distant):
     route.cut()
-    errors = [uncertain(distant.put, "k", b"v", timeout=0.1)]
-    errors.append(uncertain(distant.incr, "n", timeout=0.1))
+    errors = [uncertain(distant.put, "k", b"v", timeout=SHORT_S)]
+    errors.append(uncertain(distant.incr, "n", timeout=SHORT_S))
     route.heal()
     kit.advance(31)
     distant.get("k")  # The client learns the time from the response.

@@ -85,11 +85,11 @@ def test_one_caller_in_each_region_computes_even_for_longer_than_its_lease(clust
 
     def compute():
         computed.append(region)
-        time.sleep(2 if region == "us" and len(computed) == 1 else 0)
+        time.sleep(4 if region == "us" and len(computed) == 1 else 0)
         return region
 
     def get(db):
-        return db.as_text().get_or_set("page", compute, lease=1.5 if region == "us" else 60)
+        return db.as_text().get_or_set("page", compute, lease=3 if region == "us" else 60)
 
     with ExitStack() as stack:
         clients = [stack.enter_context(cluster.client(region=region, timeout=30)) for _ in range(3)]
@@ -139,7 +139,7 @@ def test_a_feed_follows_its_client_to_another_region_and_back(cluster):
         return None
 
     cluster.heal()
-    bounds = Bounds(failover_ms=500, failover_check_ms=100, failback_ms=500)
+    bounds = Bounds(failover_ms=3_000, failover_check_ms=100, failback_ms=500)
     with cluster.client(region="us", failover=["eu"], bounds=bounds, timeout=60) as db:
         fed = db.keyspace("fed").as_text()
         cursor = snapshot()[1]

@@ -26,7 +26,8 @@ def nodes():
 
 @pytest.fixture(scope="module")
 def new_caller(nodes):
-    with callers_of(nodes) as new:
+    # The first attempt must not expire, even on a busy machine.
+    with callers_of(nodes, silence_ms=1_000) as new:
         yield lambda row: new([row])[0]
 
 

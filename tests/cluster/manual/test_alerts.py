@@ -22,6 +22,8 @@ pytestmark = [pytest.mark.slow, needs_promtool]
 _QUERIED = {*re.findall(r"\b(?:kvnode|process)_\w+", ALERTS.read_text())}
 _TIMES = ("process_start_time_seconds", "kvnode_last_alarm_timestamp_seconds")
 _BEFORE_MINUTES = 30
+_FIRING = 'group by (alertname) (ALERTS{alertstate="firing",alertname!~"Kvnode(DiskFills|Slow)"})'
+"""Whether a disk is nearly full or a put is slow depends on the machine that runs the test."""
 
 
 def scrape(nodes):
@@ -58,8 +60,7 @@ def require_alerts(tmp_path, before, after, expected):
         given.append({"series": name, "values": "".join(values).replace("inf", "Inf").strip()})
     checks = [
         {
-            # Whether a disk is nearly full depends on the machine that runs the test.
-            "expr": 'group by (alertname) (ALERTS{alertstate="firing",alertname!~".*DiskFills"})',
+            "expr": _FIRING,
             "eval_time": f"{_BEFORE_MINUTES + minute}m",
             "exp_samples": [{"labels": f'{{alertname="Kvnode{x}"}}', "value": 1} for x in names],
         }
@@ -81,9 +82,13 @@ def test_corruption_fires_the_alarm_although_the_node_restarts(cluster, tmp_path
         table = max(nodes.store("n3").glob("*.sst"), key=lambda file: file.stat().st_size)
         flip_bit(table, table.stat().st_size // 3)
         nodes.start("n3")
-        with suppress(kvclient.KVError):
-            db.get_many(data, r=3, timeout=1)
-    until(lambda: " alarm " in nodes.log("n3"), what="finding the damage")
+
+        def has_found_damage():
+            with suppress(kvclient.KVError):
+                db.get_many(data, r=3, timeout=1)
+            return " alarm " in nodes.log("n3")
+
+        until(has_found_damage, what="finding the damage")
     until(lambda: scrape(nodes).get('kvnode_up{job="kvnode", instance="n3"}'), what="serving")
     nodes.stop("n3")
     nodes.start("n3")
@@ -99,13 +104,13 @@ def test_corruption_fires_the_alarm_although_the_node_restarts(cluster, tmp_path
 
 def test_an_outage_fires_the_alerts_that_name_it(cluster, tmp_path):
     nodes = cluster(5)
-    with nodes.client("n1", timeout=1) as db:
+    with nodes.client("n1", timeout=30) as db:
         before = scrape(nodes)
         nodes.kill("n3", "n4", "n5")
         until(lambda: nodes.peers_up("n1") == {"n2"})
         db.put_many({f"key{number}": b"v" for number in range(20)})
         with pytest.raises(kvclient.KVError):
-            db.put("k", b"v", w=3, timeout=0.3)
+            db.put("k", b"v", w=3, timeout=2)
     at_once = ["Down", "NoMajority", "CutOff"]
     expected = {-1: [], 4: [*at_once, "Fails"], 65: [*at_once, "Fails", "Behind"]}
     require_alerts(tmp_path, before, scrape(nodes), expected)

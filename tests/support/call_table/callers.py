@@ -7,6 +7,7 @@ import reprlib
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 
 from kvclient import Bounds, Client, Topology, Uncertain
 from kvclient.testing import Cluster
@@ -110,10 +111,13 @@ class Caller:
 
 
 @contextmanager
-def callers_of(cluster: Cluster) -> Iterator[Callable[[Iterable[Row]], list[Caller]]]:
+def callers_of(
+    cluster: Cluster, **bounds: float
+) -> Iterator[Callable[[Iterable[Row]], list[Caller]]]:
     """Yield a function that returns new callers for rows, whose calls go to `TARGET` first.
 
     Callers share clients, unless their taps must let other requests pass before they hold one.
+    `bounds` replaces fields of the clients' `Bounds`.
     """
     nodes = {name: cluster.node(name).address for name in cluster.ids}
     with cluster.client(timeout=TIMEOUT_S) as db:
@@ -130,7 +134,8 @@ def callers_of(cluster: Cluster) -> Iterator[Callable[[Iterable[Row]], list[Call
 
     def connect(*, is_exclusive: bool = False) -> tuple[Tap, Client]:
         tap = open_tap(is_exclusive=is_exclusive)
-        return tap, clients.enter_context(Client(tap.url, timeout=TIMEOUT_S, bounds=_BOUNDS))
+        client = Client(tap.url, timeout=TIMEOUT_S, bounds=replace(_BOUNDS, **bounds))
+        return tap, clients.enter_context(client)
 
     def shared_clients() -> Iterator[tuple[Tap, Client]]:
         while True:
