@@ -39,6 +39,7 @@ CALLS = [
         "Client.get": lambda db, key: db.get(key),
         "Client.touch": lambda db, key: db.touch(key, ttl=3_600),
         "Client.update": lambda db, key: db.update(key, lambda _: b"2", merge=max),
+        "Client.put keep_ttl": lambda db, key: db.put(key, b"2", keep_ttl=True),
     },
     {
         "Client.put_if": lambda db, key: db.put_if(key, b"2", equals=b"1"),
@@ -57,10 +58,12 @@ CALLS = [
         "RemoteHash.items": lambda db, key: dict(db.hash(key).items()),
         "RemoteHash.clear": lambda db, key: db.hash(key).clear(),
         "RemoteHash.expire": lambda db, key: db.hash(key).expire(3_600),
+        "RemoteHash.pop": lambda db, key: db.hash(key).pop("a"),
     },
     {
         "RemoteList.popleft": lambda db, key: db.list(key).popleft(),
         "RemoteSortedSet.incr": lambda db, key: db.sorted_set(key).incr(b"a"),
+        "RemoteHash.incr float": lambda db, key: db.hash(key).incr("a", 0.5),
         "RemoteHash.setdefault": lambda db, key: db.hash(key).setdefault("c", b"3"),
     },
     {
@@ -73,14 +76,15 @@ CALLS = [
         "RemoteSortedSet.pop_min": lambda db, key: db.sorted_set(key).pop_min(),
     },
 ]
-"""Some calls of each row of the table."""
+"""Some calls of each row of the table. A name is a method, and then any word for its case."""
 CELLS = {name: cells for calls, cells in zip(CALLS, TABLE, strict=True) for name in calls}
 FUNCTIONS = {name: call for calls in CALLS for name, call in calls.items()}
 
 
 def test_one_fault_makes_only_the_calls_uncertain_that_the_table_names():
-    rows = [row for row in (*PLAIN_ROWS, *TYPED_ROWS) if row.method in CELLS]
-    assert {row.method for row in rows} == set(CELLS)
+    methods = {name.split()[0] for name in CELLS}
+    rows = [row for row in (*PLAIN_ROWS, *TYPED_ROWS) if row.method in methods]
+    assert {row.method for row in rows} == methods
     assert {row.method for row in rows if row.may_be_uncertain} == {
         name for name, (one_fault, _, _) in CELLS.items() if "Uncertain" in one_fault
     }
