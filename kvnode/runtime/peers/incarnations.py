@@ -130,8 +130,8 @@ def origins_after(known: Incarnation, hello: peer_pb2.Hello) -> tuple[Origin, ..
         return known.origins
     if hello.restored:  # The operator has confirmed that the earlier directories are gone.
         return ()
-    # `earlier` cannot tell a return from a move back: the first peer that a returning node meets
-    # reports the copy's incarnations, and the node then lists them as its own.
+    # A move back counts as a return too, because their hellos can be equal. The first peer that a
+    # returning node meets reports the copy's incarnations, and the node then lists them as its own.
     if is_returning(known, hello):
         return known.origins[digests.index(here) + 1 :]
     left = Origin(known.place[:_DIGEST_DIGITS], known.incarnation)
