@@ -139,7 +139,7 @@ class HomeList:
             should_wait = was_idle or memory.is_suspect
             passes.start_pass(self.session, key.key, memory)
             if should_wait:
-                yield from self._await_pass()
+                yield from self._await_short_pass()
 
     def after_change(self) -> None:
         """Have the list counted again if it has expired or was deleted during this command."""
@@ -207,6 +207,14 @@ class HomeList:
                 return
             if self.host.wall_ms() >= ends_ms:
                 return
+
+    def _await_short_pass(self) -> Steps[None]:
+        """Wait briefly for a pass, and on a slow node for as long as it reads its first page."""
+        memory = self.memory
+        ends_ms = self.host.wall_ms() + self.host.limits.timeout_ms // 2
+        yield from self._await_pass()
+        while memory.passing and memory.pass_pages == 1 and self.host.wall_ms() < ends_ms:
+            yield from self._await_pass()
 
     def _await_pass(self) -> Steps[None]:
         if self.memory.passing is not None:

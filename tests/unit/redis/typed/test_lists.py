@@ -430,9 +430,7 @@ async def test_a_pass_finds_an_item_that_arrives_behind_the_head(site):
     assert await redis("LPOP", "k", 9) == [b"late", b"b"]
 
 
-@pytest.mark.parametrize("stall_s", [0, pytest.param(1.1, marks=pytest.mark.slow)])
-def test_a_returning_home_notices_that_another_has_served_the_list(no_passes, monkeypatch, stall_s):
-    """A stall during the home's last pass must not make it treat the list as a large one."""
+def stall_next_pass(monkeypatch, stall_s):
     stalls_s, count = [stall_s], passes.count
 
     def count_after_a_stall(*arguments):
@@ -440,6 +438,24 @@ def test_a_returning_home_notices_that_another_has_served_the_list(no_passes, mo
         return (yield from count(*arguments))
 
     monkeypatch.setattr(passes, "count", count_after_a_stall)
+
+
+@pytest.mark.site(timeout_ms=60_000)
+async def test_a_slow_home_finds_the_new_item_of_an_idle_list_before_it_responds(site, monkeypatch):
+    redis = site.connect()
+    await redis("RPUSH", "k", "a")
+    early = (await stored_names(site, b"k"))[0]
+    await write_behind_the_home(site, b"k", {early[:9]: b"late"})
+    with site.redis.host.lists.use("default", b"k") as memory:
+        memory.passed_ms -= 10_000
+    stall_next_pass(monkeypatch, 0.25)
+    assert await redis("LRANGE", "k", 0, -1) == [b"late", b"a"]
+
+
+@pytest.mark.parametrize("stall_s", [0, pytest.param(1.1, marks=pytest.mark.slow)])
+def test_a_returning_home_notices_that_another_has_served_the_list(no_passes, monkeypatch, stall_s):
+    """A stall during the home's last pass must not make it treat the list as a large one."""
+    stall_next_pass(monkeypatch, stall_s)
 
     async def test(site):
         redis = site.connect()
