@@ -203,7 +203,7 @@ class AsyncLease:
         log.warning("lock_not_released", extra={"lock": self._name, "reason": reason})
 
     async def _call(self, kind: CallKind, step: Callable[[], Awaitable[None]]) -> None:
-        if (hook := call_hook.async_installed) is None:
+        if (hook := call_hook.async_installed) is None or not call_hook.applies():
             await step()
             return
         call = LeaseCall(

@@ -205,7 +205,7 @@ class Lease:
         log.warning("lock_not_released", extra={"lock": self._name, "reason": reason})
 
     def _call(self, kind: CallKind, step: Callable[[], None]) -> None:
-        if (hook := call_hook.installed) is None:
+        if (hook := call_hook.installed) is None or not call_hook.applies():
             step()
             return
         call = LeaseCall(

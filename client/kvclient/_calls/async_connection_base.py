@@ -146,7 +146,7 @@ class AsyncConnectionBase(ForkAware, ABC):
         """
         if operation.value and not as_stored:
             large_values.prepare(operation)
-        if (hook := call_hook.async_installed) is None:
+        if (hook := call_hook.async_installed) is None or not call_hook.applies():
             await self._submit(operation, timeout, session)
         else:
             call = call_hook.of_operations(self, [operation], timeout, session)
@@ -160,7 +160,7 @@ class AsyncConnectionBase(ForkAware, ABC):
     def _finish_parts(
         self, parts: Iterable[BatchPart], timeout: float | None, session: Session | None
     ) -> AsyncIterator[BatchPart]:
-        if (hook := call_hook.async_installed) is None:
+        if (hook := call_hook.async_installed) is None or not call_hook.applies():
             return self._submit_parts(parts, timeout, session)
         return self._hook_parts(hook, [*parts], timeout, session)
 
@@ -201,7 +201,7 @@ class AsyncConnectionBase(ForkAware, ABC):
         the work to the hook.
         """
         timeout_s = validation.timeout_seconds(timeout, default_s or self.timeout_s)
-        if (hook := call_hook.async_installed) is None:
+        if (hook := call_hook.async_installed) is None or not call_hook.applies():
             return await self._start(work, timeout_s, is_status=is_status)
         call = WorkCall(
             name=name,

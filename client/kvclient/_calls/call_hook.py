@@ -75,6 +75,11 @@ AsyncHook: TypeAlias = Callable[[ClientCall, AsyncSend], Awaitable[Any]]
 
 installed: Hook | None = None
 async_installed: AsyncHook | None = None
+applies: Callable[[], bool] = bool
+"""Returns whether the current caller passes the installed hook, and is set together with it.
+
+A hook receives a batch whole, which changes how it is sent. All other callers therefore bypass it.
+"""
 
 
 def of_operations(

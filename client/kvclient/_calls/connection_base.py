@@ -145,7 +145,7 @@ class ConnectionBase(ForkAware, ABC):
         """
         if operation.value and not as_stored:
             large_values.prepare(operation)
-        if (hook := call_hook.installed) is None:
+        if (hook := call_hook.installed) is None or not call_hook.applies():
             self._submit(operation, timeout, session)
         else:
             call = call_hook.of_operations(self, [operation], timeout, session)
@@ -159,7 +159,7 @@ class ConnectionBase(ForkAware, ABC):
     def _finish_parts(
         self, parts: Iterable[BatchPart], timeout: float | None, session: Session | None
     ) -> Iterator[BatchPart]:
-        if (hook := call_hook.installed) is None:
+        if (hook := call_hook.installed) is None or not call_hook.applies():
             return self._submit_parts(parts, timeout, session)
         return self._hook_parts(hook, [*parts], timeout, session)
 
@@ -200,7 +200,7 @@ class ConnectionBase(ForkAware, ABC):
         the work to the hook.
         """
         timeout_s = validation.timeout_seconds(timeout, default_s or self.timeout_s)
-        if (hook := call_hook.installed) is None:
+        if (hook := call_hook.installed) is None or not call_hook.applies():
             return self._start(work, timeout_s, is_status=is_status)
         call = WorkCall(
             name=name,

@@ -15,6 +15,7 @@ from kvclient import KVError, LockTimeout
 from kvclient.testing import Cluster, KitError
 from kvclient.testing.call_faults.outcomes import Outcome
 from kvclient.testing.call_faults.reports import naming_the_fault
+from tests.support.processes.nodes import until
 from tests.support.web_client import TestClient
 
 pytestmark = pytest.mark.slow
@@ -152,6 +153,16 @@ def test_a_pool_that_a_crashed_block_has_used_still_works(kit, db):
                 fresh.submit(db.put, "b", b"").result()
                 pool.submit(db.put, "c", b"").result()
         assert stored(db) == "bc"
+
+
+def test_a_batch_after_a_crashed_block_is_still_sent_while_its_input_is_read(kit, db):
+    def items():
+        yield from ((f"key{number}", b"v") for number in range(2_000))
+        until(lambda: db.get("key0"), within_s=30, what="the batch's first write")
+
+    assert after_crashes(kit, db, lambda: db.put("a", b"")) == ["", "a"]
+    db.put_many(items())
+    assert db.count("key") == 2_000
 
 
 def test_tasks_that_outlive_a_crashed_block_stay_dead(kit, db):

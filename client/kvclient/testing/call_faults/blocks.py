@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvclient._base.key_names import Name
+from kvclient._calls import call_hook
 from kvclient._calls.call_hook import CallKind, ClientCall, LeaseCall
 from kvclient.testing.call_faults import callers
 from kvclient.testing.call_faults.activity import PATIENCE_S, Activity, current_runner
@@ -21,6 +22,12 @@ from kvclient.testing.call_faults.scheduler import Scheduler
 from kvclient.testing.call_faults.script import Script
 
 _REFUSALS_MAX = 10
+_running: set[Block] = set()
+
+
+def _needs_hook() -> bool:
+    """Return whether a block is running, or the current caller has outlived one that crashed."""
+    return bool(_running) or callers.current.get().is_dead
 
 
 @dataclass
@@ -53,6 +60,9 @@ class Block(Group):
         self.stuck: StuckLock | None = None
         self._in_flight: list[threading.Thread] = []
         self._finished = threading.Condition()
+        call_hook.applies = _needs_hook
+        _running.add(self)
+        patches.callback(_running.discard, self)
         root, runner = Caller(self), current_runner()
         if isinstance(runner, asyncio.Task):
             self.tasks.add(runner)
