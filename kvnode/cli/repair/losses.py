@@ -13,7 +13,7 @@ from kvproto import kv_pb2
 from kvproto.text.formatting import listed
 
 
-def statuses_of(topology: Topology) -> list[kv_pb2.Status]:
+def statuses_of(topology: Topology | kv_pb2.Topology) -> list[kv_pb2.Status]:
     """Return the statuses of the members that respond."""
     answers = admin_rpc.call_all(
         (member.address for member in topology.members),
@@ -31,6 +31,17 @@ def warn_of_losses(topology: Topology, keyspaces: Collection[str]) -> bool:
     if losses := losses_of(statuses_of(topology), keyspaces):
         print(f"kvnode: warning: the result may lack {ailments.lost_keys(losses)}", file=sys.stderr)
     return bool(losses)
+
+
+def require_no_losses(topology: kv_pb2.Topology, partitions: Collection[int]) -> None:
+    """Raise CommandError if one of these partitions has a loss."""
+    reported = ailments.losses_in(statuses_of(topology))
+    losses = {name: lost for name, each in reported.items() if (lost := each & {*partitions})}
+    if losses:
+        raise CommandError(
+            f"a repair cannot bring back the {ailments.lost_keys(losses)}: run `kvnode restore "
+            "--missing` with a backup, or accept the loss with `kvnode recover`"
+        )
 
 
 def accept_losses(

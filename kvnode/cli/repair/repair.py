@@ -2,7 +2,7 @@
 
 The nodes compare their replicas at their own rate limit, and continue whether or not the command is
 watching. Running the command again resumes an interrupted repair. The exit status is 0 only if
-every pair of replicas was compared.
+every pair of replicas was compared, and no key has been lost on all of its replicas.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from kvnode.cli.arguments import Arguments, command_line
 from kvnode.cli.cluster import target
 from kvnode.cli.cluster.job_warnings import warning_of_failed_jobs
 from kvnode.cli.errors import CommandError, UsageError
+from kvnode.cli.repair.losses import require_no_losses
 from kvproto import kv_pb2
 
 if TYPE_CHECKING:
@@ -134,7 +135,9 @@ def repair(arguments: Arguments) -> int:
         view = _watched(
             known.cluster_id, members, answers, show, None if arguments.watch else start
         )
-    return _end(view, time.monotonic() - began, arguments)
+    _report(view, time.monotonic() - began, arguments)
+    require_no_losses(known, arguments.partition or range(known.partitions))
+    return 0
 
 
 def _watched(
@@ -190,7 +193,7 @@ def _call_members(
 # ---- output ----------------------------------------------------------------------------------
 
 
-def _end(view: RepairProgress, took_s: float, arguments: Arguments) -> int:
+def _report(view: RepairProgress, took_s: float, arguments: Arguments) -> None:
     """Print the result. Raises: CommandError, unless every comparison finished."""
     _show_lines(view)
     found = f"{terminal.count(view.total('differing'), 'key')} differed"
@@ -215,7 +218,6 @@ def _end(view: RepairProgress, took_s: float, arguments: Arguments) -> int:
         raise CommandError(
             f"{names} cannot reach each other; their replicas are compared when they reconnect"
         )
-    return 0
 
 
 def _progress(view: RepairProgress) -> str:

@@ -171,8 +171,8 @@ def test_a_loss_is_reported_until_its_keys_are_restored(tmp_path):
         assert 0 < len([key for key in values if read(db, key) is ERROR]) < 10
         assert all(status(cluster, name).losses for name in ("n1", "n2", "n4"))
         assert has_old_store(cluster, "n1")
-        check = cli(cluster, "status", "--check")
-        assert (check.returncode, "disk damage" in check.stderr) == (1, True)
+        for check in (cli(cluster, "status", "--check"), cli(cluster, "repair")):
+            assert (check.returncode, "disk damage" in check.stderr) == (1, True), check.stderr
         assert "disk damage" in cli(cluster, "backup", tmp_path / "during").stderr
         listing = [*KVNODE, "backup", tmp_path / "during", "--list", "--json"]
         assert b'"may_lack_writes": true' in subprocess.check_output(listing)
