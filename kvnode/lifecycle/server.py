@@ -308,7 +308,6 @@ class Server:
             why_isolated=lambda: self.local.installer.why_isolated,
             request_topology=self._links.beat,
             check_pause=self._watchdog.check,
-            count_pauses=self._watchdog.count_pauses,
             serve_commands=lambda stream: self._redis.grpc.serve(stream),  # noqa: PLW0108
             forwarder=Forwarder(
                 CLIENTS,
@@ -336,7 +335,6 @@ class Server:
             neighbours=LinkedNeighbours(self._links.calls_to),
             partial_messages=self._partial_messages,
             check_pause=self._watchdog.check,
-            has_just_resumed=self._watchdog.has_just_resumed,
             web_port=self._site.port,
             latencies=self._clients.latencies,
             begin_trace=None if self._exporter is None else self._exporter.begin_trace,
@@ -484,7 +482,6 @@ class Server:
             partial_messages=self._partial_messages,
             web_port=self._site.port,
             check_pause=self._watchdog.check,
-            has_just_resumed=self._watchdog.has_just_resumed,
         )
         self._is_listening = True
         try:
@@ -626,16 +623,12 @@ class Server:
             await asyncio.sleep(_DRAIN_POLL_S)
 
     def _on_away(self, seconds: float) -> None:
-        """End all streams after a process stall, because their buffered requests may be stale."""
-        log.warning(
-            "was_away ms=%d note=this process was stalled or suspended, so it resets its "
-            "connections",
-            1_000 * seconds,
-        )
+        """Keep the requests that were given up during a pause of the process from running."""
+        log.warning("was_away ms=%d note=this process was stalled or suspended", 1_000 * seconds)
         self._clients.end_streams()
         self._redis.on_resumed()
         if self._is_listening:
-            self._listener.end_relays()
+            self._listener.on_resumed()
         self._inbound.end_streams()
 
     def _turn_away(self) -> None:

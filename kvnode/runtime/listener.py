@@ -12,8 +12,7 @@ Invariants:
 - When file descriptors run low, unauthenticated connections are evicted or the new one is refused,
   because a store that cannot open a file stops the node.
 - Every connection ends with the listener, after GOAWAY.
-- No call that has waited through a suspension of the process is relayed. Its caller may have given
-  up, and the gRPC server can start a call before it has read the cancellation.
+- No call starts that its client has cancelled during a pause of the process.
 - A caller that uses TLS with a plaintext node, or the reverse, gets an error that says so.
 
 See docs/decisions/0018-own-grpc-transport.md.
@@ -37,7 +36,8 @@ from kvnode.runtime.grpc_wire import StreamMethod
 from kvnode.runtime.memory_budget import PartialMessages
 from kvnode.runtime.rejections import TOO_MANY_CLIENTS, plaintext_error
 from kvnode.runtime.relay import Relay
-from kvnode.runtime.sockets import has_failed, has_sent_eof, host_of, listen
+from kvnode.runtime.sockets import host_of, listen
+from kvnode.runtime.watchdog import BACKLOG_S, CheckPause, never_paused
 from kvnode.storage.tuning import Tuning
 from kvproto.formats.reasons import Reason
 from kvproto.transport import frames
@@ -94,8 +94,7 @@ class Listener:
         unauthenticated: The node's account of connections that have not authenticated.
         partial_messages: Bounds the incomplete messages of all clients together.
         web_port: The node's HTTP port, for the error that an HTTP request gets.
-        check_pause: Calls `end_relays` if the process has just been suspended.
-        has_just_resumed: Returns whether a new connection may have waited through a suspension.
+        check_pause: Calls `on_resumed` if the process has just been paused.
     """
 
     def __init__(
@@ -110,10 +109,9 @@ class Listener:
         unauthenticated: Unauthenticated | None = None,
         partial_messages: PartialMessages | None = None,
         web_port: int = 0,
-        check_pause: Callable[[], None] = lambda: None,
-        has_just_resumed: Callable[[], bool] = lambda: False,
+        check_pause: CheckPause = never_paused,
     ) -> None:
-        self.check_pause, self._has_just_resumed = check_pause, has_just_resumed
+        self.check_pause = check_pause
         self.gate = gate
         self.unauthenticated = unauthenticated or Unauthenticated()
         self.partial_messages = partial_messages or PartialMessages(Limits().clients_bytes)
@@ -179,10 +177,10 @@ class Listener:
         while self._servers:
             self._servers.pop().close()
 
-    def end_relays(self) -> None:
-        """Close the relayed connections. Their clients may repeat the calls that were not read."""
+    def on_resumed(self) -> None:
+        """Let the relayed connections find out which calls were cancelled during a pause."""
         for relay in list(self._relays.values()):
-            relay.evict()
+            relay.on_resumed()
 
     def announce_close(self) -> None:
         """Announce on every single-stream connection that it is about to close."""
@@ -317,9 +315,6 @@ class Listener:
             # The client has no settings from us yet, so it tries another address and loses no call.
             transport.abort()
             return
-        if self._has_just_resumed() and (has_sent_eof(transport) or has_failed(transport)):
-            transport.abort()
-            return
         self._open[transport] = _RELAY_FILES
         spare = _SPARE_FILES + _OWN_FILES
         if self.turn_away(transport, ticket, spare=spare, files=_RELAY_FILES - 1):
@@ -328,6 +323,8 @@ class Listener:
         if self.gate is None or self.gate.bearer(connection).is_known:
             ticket.release()
         relay = self._relays[transport] = Relay(self, transport, first, ticket)
+        if self.check_pause() < BACKLOG_S:
+            relay.on_resumed()
         self._spawn(self._join(relay, connection))
 
     async def _run(

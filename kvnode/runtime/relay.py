@@ -11,7 +11,8 @@ pings reveal when the client has read that GOAWAY and, later, the last response.
 that precedes the close excludes further calls.
 
 Invariants:
-- The bytes of both sides arrive unchanged and in order, and the only additions are GOAWAY and PING.
+- The frames of both sides arrive unchanged, and the only additions are GOAWAY and PING. They arrive
+  in order, except for those of calls that were cancelled during a pause of the process.
 - No call is passed on after a GOAWAY that excludes it, so a client may safely repeat such a call.
 """
 
@@ -23,7 +24,10 @@ from typing import Protocol, cast
 
 from kvnode.runtime.access.unauthenticated import CONNECTION_BYTES_MAX, Ticket
 from kvnode.runtime.memory_budget import PartialMessages
+from kvnode.runtime.relayed_backlog import PING, Backlog
 from kvnode.runtime.relayed_calls import RelayedCalls
+from kvnode.runtime.sockets import has_stopped_sending
+from kvnode.runtime.watchdog import CheckPause
 from kvproto.transport import frames
 
 _ALLOWANCE_BYTES = CONNECTION_BYTES_MAX // 2
@@ -44,7 +48,7 @@ class Port(Protocol):
 
     quiet_s: float
     partial_messages: PartialMessages
-    check_pause: Callable[[], None]
+    check_pause: CheckPause
 
     def enter(self, transport: asyncio.Transport, *, files: int = 1) -> None:
         """Record a new connection."""
@@ -77,6 +81,8 @@ class Relay:
         """Called once, before the connection to the server is closed."""
         self._for_server, self._for_client = first, b""
         """The bytes that were read but not yet forwarded, to the server and to the client."""
+        self._backlog: Backlog | None = None
+        """Holds the client's bytes in place of `_for_server`, for a moment after a pause."""
         self._own_frames = b""
         """The frames that wait to be inserted between two of the server's frames."""
         self._is_sent_away = self._has_late_response = False
@@ -102,6 +108,14 @@ class Relay:
             self.server.finish()
         else:
             self._from_client(b"")
+
+    def on_resumed(self) -> None:
+        """Hold the client's frames until it is known which calls it has given up during a pause."""
+        if not self._is_shut:
+            held = self._for_server if self._backlog is None else self._backlog.release()
+            self._backlog, self._for_server = Backlog(self._calls.client_left), b""
+            if self._backlog.add(held):
+                self._ping(PING)
 
     def send_away(self) -> None:
         """Ask the client to make its further calls elsewhere. All its calls are still relayed."""
@@ -132,7 +146,7 @@ class Relay:
         """
         if not self._is_shut and not self.is_ended:
             self._is_shut = True
-            self._for_server = b""
+            self._for_server, self._backlog = b"", None
             self.regulate()
             if self._notice is not None:
                 self._notice.cancel()
@@ -150,7 +164,7 @@ class Relay:
         if self.is_ended:
             return
         self.is_ended = self._is_shut = True
-        self._for_server = b""
+        self._for_server, self._backlog = b"", None
         if self._notice is not None:
             self._notice.cancel()
         self._port.partial_messages.update(self, 0)
@@ -178,6 +192,10 @@ class Relay:
         self._port.check_pause()
         if self._is_shut:
             return
+        if self._backlog is not None:
+            if self._keeps(self._backlog, data):
+                return
+            data, self._backlog = self._backlog.release(), None
         data, calls = self._for_server + data, self._calls
         size = calls.from_client(data) if self._is_started else 0
         self._for_server = data[size:]
@@ -192,6 +210,25 @@ class Relay:
             self._refuse("it sent too much before authenticating")
         elif calls.is_stalled or self._is_paused:
             self.regulate()
+
+    def _keeps(self, backlog: Backlog, data: bytes) -> bool:
+        """Add bytes to the backlog, and return whether it must still be held."""
+        if backlog.add(data):
+            self._ping(PING)
+        # An unauthenticated client may have sent more before the ping than the node may hold.
+        is_full = self._calls.allowance is not None and len(backlog) > _ALLOWANCE_BYTES // 2
+        if is_full and has_stopped_sending(self.client.transport):
+            self.end()
+            return True
+        if is_full or backlog.is_complete:
+            return False
+        if self._calls.allowance is None:
+            self._partial_bytes = self._calls.partial_bytes + len(backlog)
+            self._port.partial_messages.update(self, self._partial_bytes)
+        else:
+            self._account()
+        self.regulate()
+        return True
 
     def _from_server(self, data: bytes) -> None:
         if self.is_ended:
@@ -211,7 +248,7 @@ class Relay:
             # discard the rest of the response.
             self._has_late_response = True
             self._ping()
-        if self._partial_bytes:
+        if self._partial_bytes and self._backlog is None:
             self._report_partial()
         if calls.allowance is not None:
             # Finished calls have freed allowance, so retry the client's held-back bytes.
@@ -222,7 +259,7 @@ class Relay:
         evicted.
         """
         unsent = self.client.transport.get_write_buffer_size()
-        if self._ticket.hold(self._calls.cost + len(self._for_server) + unsent):
+        if self._ticket.hold(self._calls.cost + len(self._backlog or self._for_server) + unsent):
             return True
         self.shut()
         return False
@@ -245,9 +282,9 @@ class Relay:
             self._port.note_refusal(self.client.transport, reason)
         self.evict()
 
-    def _ping(self) -> None:
+    def _ping(self, ping: bytes = _PING) -> None:
         self._calls.pings += 1
-        self._insert(_PING)
+        self._insert(ping)
 
     def _insert(self, frame: bytes = b"") -> None:
         """Send the pending frames and `frame` now, or at the next gap in the server's frames."""

@@ -76,10 +76,10 @@ class RelayedCalls:
         self.completed = 0
         """The number of request messages that arrived in pieces and are now complete."""
         self._messages: dict[int, _Message] = {}
-        self._client_left = len(PREFACE)
+        self.client_left = len(PREFACE)
         """The number of bytes from the client that precede its next frame header."""
         self._data_left = 0
-        """How many of the `_client_left` bytes are message data of the stream `_data_stream`."""
+        """How many of the `client_left` bytes are message data of the stream `_data_stream`."""
         self._data_stream = 0
         self._server_left = 0
         self._is_in_header_block = False
@@ -97,7 +97,7 @@ class RelayedCalls:
 
         The caller must pass the remaining bytes again later.
         """
-        at, end = self._client_left, len(data)
+        at, end = self.client_left, len(data)
         if self._data_left:
             self._follow(self._data_stream, data, 0, min(self._data_left, end))
             self._data_left = max(0, self._data_left - end)
@@ -123,7 +123,7 @@ class RelayedCalls:
                 self._end(stream)
             elif kind == _PING and flags & ACK and self.pings:
                 self.pings -= 1
-        self._client_left = at - end if at > end else 0
+        self.client_left = at - end if at > end else 0
         return end if at > end else at
 
     def from_server(self, data: bytes, *, until_gap: bool = False) -> int:

@@ -169,6 +169,11 @@ def has_failed(transport: asyncio.Transport) -> bool:
     return False
 
 
+def has_stopped_sending(transport: asyncio.Transport) -> bool:
+    """Return whether the other end has closed or lost a connection, even if input is unread."""
+    return has_sent_eof(transport) or has_failed(transport)
+
+
 def host_of(transport: asyncio.Transport) -> str:
     """Return the remote host of a connection, for messages."""
     return str((transport.get_extra_info("peername") or ("somewhere",))[0])

@@ -1,7 +1,8 @@
 """Detects a stalled event loop, and a pause of the whole process.
 
 A process that was paused (by SIGSTOP, or on a suspended machine) finds its sockets full
-of old frames. Deadlines are sent as the time remaining, so those frames would look fresh.
+of old requests. Deadlines are sent as the time remaining, so those requests would look fresh. The
+node drops one only if its caller has given up, or repeats it elsewhere (docs/internals/pauses.md).
 
 Invariants:
 - A pause longer than `away_s` is reported before any request that arrived during it is read,
@@ -21,8 +22,8 @@ from kvnode.runtime.load import waited_seconds
 from kvnode.runtime.ticker import PERIOD_S
 
 _LIVE_S = 5.0
-_BACKLOG_S = 1.0
-"""The time after a pause in which a node accepts the connections that were opened during it."""
+BACKLOG_S = 1.0
+"""A connection that is accepted this soon after a pause may have waited through it."""
 _LEAST_CPU_SHARE = 0.02
 """A process that gets less of a CPU than this counts as paused, even if it was ready to run."""
 
@@ -30,6 +31,14 @@ _LEAST_CPU_SHARE = 0.02
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """CLOCK_BOOTTIME where available, because Linux's monotonic clock stops during a suspend."""
 _now_s = partial(time.clock_gettime, _CLOCK)
+
+CheckPause = Callable[[], float]
+"""The type of `Watchdog.check`."""
+
+
+def never_paused() -> float:
+    """Stand in for `Watchdog.check` where there is no watchdog."""
+    return math.inf
 
 
 class Watchdog:
@@ -59,7 +68,7 @@ class Watchdog:
         self._busy = busy
         self._waited = waited
         self._last, self._last_busy, self._last_waited = now(), busy(), waited()
-        self._resumed_at, self._pauses = -math.inf, 0
+        self._resumed_at = -math.inf
 
     @property
     def is_alive(self) -> bool:
@@ -70,24 +79,16 @@ class Watchdog:
         """Begin to measure. The time until now is no pause."""
         self._last, self._last_busy, self._last_waited = self._now(), self._busy(), self._waited()
 
-    def check(self) -> None:
-        """Report a pause that the timer has not noticed yet. Cheap enough to call per frame.
+    def check(self) -> float:
+        """Report a pause that the timer has not noticed yet, and return the seconds since the last
+        pause ended, or infinity. Cheap enough to call per frame.
 
         A process under a CPU quota can need seconds for one pass of its loop. These calls show that
         it has been running meanwhile.
         """
         if self._now() - self._last > PERIOD_S:
             self.beat()
-
-    def count_pauses(self) -> int:
-        """Return the number of pauses so far, including one that has just ended."""
-        self.check()
-        return self._pauses
-
-    def has_just_resumed(self) -> bool:
-        """Return whether a connection that is accepted now may have waited through a pause."""
-        self.check()
-        return self._now() - self._resumed_at < _BACKLOG_S
+        return self._now() - self._resumed_at
 
     def beat(self) -> None:
         """Check the time since the last tick, and report a pause."""
@@ -97,5 +98,4 @@ class Watchdog:
         self._last, self._last_busy, self._last_waited = now, busy, waited
         if gone > self._away_s + PERIOD_S and (2 * ready < gone or ran < _LEAST_CPU_SHARE * gone):
             self._resumed_at = now
-            self._pauses += 1
             self._on_away(gone)

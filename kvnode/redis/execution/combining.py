@@ -7,7 +7,7 @@ the reply that it would have got in its turn.
 
 Invariants:
 - The combined commands have the same caller, and so the same rights, level and region.
-- An invalid command fails alone.
+- An invalid command fails alone, and so does one whose caller has given up during a pause.
 - A retry whose earlier attempt has written stands for no other command.
 """
 
@@ -23,7 +23,7 @@ from kvnode.redis.protocol.arguments import integer, real
 from kvnode.redis.protocol.replies import CommandError, Reply
 from kvnode.redis.state.session import Session
 from kvnode.redis.state.shared_calls import ALONE, Alone, Share
-from kvnode.redis.state.terms import Attempt
+from kvnode.redis.state.terms import ENDED, Attempt
 
 COMBINED: Final = frozenset(("HINCRBY", "HSET", "SADD", "ZADD", "SPOP"))
 _AMOUNT_BITS = 32
@@ -35,6 +35,7 @@ class Waiting(NamedTuple):
 
     arguments: list[bytes]
     attempt: Attempt | None
+    session: Session
 
 
 def join_similar(
@@ -62,7 +63,7 @@ def join_similar(
     if member is None or session.watch is not None or not session.may_share_calls:
         return None
     similar = session.sharing_group, name, arguments[1], member
-    return session.host.shared_calls.join(similar, Waiting(arguments, attempt))
+    return session.host.shared_calls.join(similar, Waiting(arguments, attempt, session))
 
 
 def run_combined(
@@ -70,8 +71,8 @@ def run_combined(
 ) -> Steps[list[Reply | Alone]]:
     """Run similar commands as one, and return their replies. The first always gets a reply."""
     commands = [each.arguments for each in waiting]
-    if len(commands) == 1:
-        return [(yield from run(commands[0]))]
+    if len(commands) == 1 or any(each.session.terms.until == ENDED for each in waiting):
+        return [(yield from run(commands[0])), *[ALONE] * (len(commands) - 1)]
     arguments, divide = _combine(commands)
     last = waiting[-1].attempt
     with session.joined_by([each.attempt for each in waiting]):

@@ -424,7 +424,7 @@ def _run_call(
                 reply = yield from _run_again(session, call, handler)
         else:
             begin = partial(_begin_whole, session, call, handler)
-            is_early = session.latches.requested_at is not None
+            is_early = session.latches.is_reading_ahead
             reply = yield from read_ahead(session, begin) if is_early else begin()
         if memory is not None and call.order is _READ:
             memory.hold(size_of_reply(reply))  # The reply waits for the rest of its wave.

@@ -9,6 +9,7 @@ one batch are made once. That read begins after all were requested, so it is rec
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Coroutine
 from contextvars import Context
 from functools import partial
@@ -45,7 +46,7 @@ class Run:
         self.responses: list[Response | None] = []
         self.missing = self.value_bytes = 0
         self.amend: Callable[[Request], Request] | None = None
-        """May be set after a suspension of the process, to change every request not yet started."""
+        """Set if its caller has given up during a pause, to change each request not yet started."""
 
 
 class _Batch:
@@ -65,6 +66,10 @@ class _Batch:
         for position, (run, _) in enumerate(self.owners):
             if run.amend is not None:
                 self.requests[position] = run.amend(self.requests[position])
+
+    def is_given_up(self, start: int, position: int) -> bool:
+        """Return whether the caller of a request has given up during a pause of the process."""
+        return self.owners[start + position][0].amend is not None
 
     def share_reads(self) -> None:
         """Keep only the first of equal reads of a header or a member."""
@@ -181,16 +186,22 @@ class Driver:
             if self._woken:
                 self._schedule()
             for batch in batches.values():
-                if self._executor.count_pauses():
+                if self._executor.check_pause() < math.inf:
                     batch.amend()
                 if len(batch.requests) > 2:
                     batch.share_reads()
                 for start in range(0, len(batch.requests), FRAME_OPERATIONS_MAX):
-                    end = start + FRAME_OPERATIONS_MAX
-                    on_response = partial(self._on_response, batch, start)
-                    self._executor.start(batch.requests[start:end], batch.caller, on_response)
+                    self._start(batch, start)
         except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
             self._fail(exc)
+
+    def _start(self, batch: _Batch, start: int) -> None:
+        self._executor.start(
+            batch.requests[start : start + FRAME_OPERATIONS_MAX],
+            batch.caller,
+            partial(self._on_response, batch, start),
+            is_given_up=partial(batch.is_given_up, start),
+        )
 
     def _on_response(self, batch: _Batch, start: int, position: int, response: Response) -> None:
         position += start
@@ -232,7 +243,7 @@ class Driver:
         again = _Batch(batch.caller, batch.repeats + 1)
         again.requests, again.owners = [request], [batch.owners[position]]
         again.sharers[0] = batch.sharers.get(position, [])
-        self._executor.start(again.requests, again.caller, partial(self._on_response, again, 0))
+        self._start(again, 0)
         return True
 
     def _await(self, run: Run, work: Coroutine[Any, Any, Any]) -> None:

@@ -8,7 +8,7 @@ Invariants:
   to `client_bytes`, because many clients write a whole pipeline before they read any reply.
 - A command that has begun runs to its end, even if its client disconnects. A blocked command
   ends without a reply as soon as its client stops sending, or its connection is to be closed.
-- After a suspension of the process, no command of a client that has stopped sending starts a write,
+- After a pause of the process, no command of a client that has stopped sending starts a write,
   because the client may have repeated it elsewhere and made further changes. The command gets an
   error, in case the client has closed only its sending half.
 - A connection returns to the event loop after a few milliseconds, however much input it has.
@@ -28,17 +28,17 @@ from kvnode.redis.execution.dispatch import WAVE_COMMANDS_MAX, Call, Wave, prepa
 from kvnode.redis.execution.resends import ResendGuard
 from kvnode.redis.procedures.driver import Driver, Run
 from kvnode.redis.protocol.parser import CommandParser, HttpRequest, ProtocolError
-from kvnode.redis.protocol.replies import Reply, encode, error_line
+from kvnode.redis.protocol.replies import CommandError, Reply, encode, error_line
 from kvnode.redis.server.receipts import Receipts
 from kvnode.redis.state.logins import NOBODY
 from kvnode.redis.state.session import Session
 from kvnode.redis.values.attempts import end_writes
-from kvnode.redis.values.latching import suspended
 from kvnode.runtime.access.unauthenticated import CONNECTION_BYTES_MAX, Ticket
 from kvnode.runtime.clients.requests import Caller
 from kvnode.runtime.memory_budget import PartialMessages, UnreadOutput
 from kvnode.runtime.rejections import http_error
-from kvnode.runtime.sockets import has_failed, has_input, has_sent_eof
+from kvnode.runtime.sockets import has_input, has_stopped_sending
+from kvnode.runtime.watchdog import BACKLOG_S, CheckPause
 
 log = logging.getLogger(__name__)
 
@@ -60,6 +60,11 @@ _TURN_WORK = 64
 and so are `_WORK_BYTES` of input or output.
 """
 _WORK_BYTES = 512
+_FULL_BYTES, _REST_S = 32 << 10, 0.1
+"""If this much input has waited through a pause, the end of the connection may still be behind it
+on the client's machine. The node then reads for this long before it runs a command.
+"""
+_GIVEN_UP = "this node was suspended before the command began, and nothing was changed"
 _COMMAND_OF = attrgetter("command")
 _FIRST_BYTE = re.compile(rb"[\s!-~]")
 
@@ -71,14 +76,14 @@ class Shared(NamedTuple):
         driver: Runs the commands.
         partial_messages: Limits the input and the transactions of authenticated connections.
         unread_output: Limits their unread replies.
-        check_pause: Calls `on_resumed` of each connection if the process has just been suspended.
+        check_pause: Calls `on_resumed` of each connection if the process has just been paused.
         web_port: The node's HTTP port, for the error that an HTTP request gets.
     """
 
     driver: Driver
     partial_messages: PartialMessages
     unread_output: UnreadOutput
-    check_pause: Callable[[], None]
+    check_pause: CheckPause
     web_port: int
 
 
@@ -130,18 +135,14 @@ class RedisConnection(asyncio.Protocol):
         self._is_finished = False
         """Whether nothing more is written."""
         self._has_dropped_input = self._has_hung_up = False
-        self._may_be_stale = False
-        """Whether the input may have waited through a suspension of the process."""
+        self._is_overdue = shared.check_pause() < BACKLOG_S
+        """Whether the input may have waited through a pause of the process."""
         self._timer: asyncio.TimerHandle | None = None
         self.session = open_session(self)
         self._receipts = Receipts(transport, self.session, self._advance)
 
-    def start(self, first: bytes, *, may_be_stale: bool = False) -> None:
-        """Begin to serve the connection. `first` holds the bytes that were already read from it.
-
-        With `may_be_stale`, the client may have connected while the process was suspended.
-        """
-        self._may_be_stale = may_be_stale
+    def start(self, first: bytes) -> None:
+        """Begin to serve the connection. `first` holds the bytes that were already read from it."""
         self._transport.set_protocol(self)
         self._ticket.close = self._on_unauthenticated_limit
         session = self.session
@@ -168,11 +169,13 @@ class RedisConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Buffer input, and run the commands that are complete."""
-        self._shared.check_pause()
         if self.is_closing:
             self._has_dropped_input = True
             return
         self._backlog += data
+        self._shared.check_pause()
+        if self._is_overdue and len(self._backlog) >= _FULL_BYTES:
+            self._schedule(_REST_S)
         self._advance()
 
     def eof_received(self) -> bool:
@@ -243,13 +246,13 @@ class RedisConnection(asyncio.Protocol):
             self.close()
 
     def on_resumed(self) -> None:
-        """Keep the commands that have waited through a suspension of the process from writing."""
-        if self._has_stopped_sending():
-            self._may_be_stale = True
-            if self._wave_run is not None:
-                end_writes(self.session, self._wave_run)
-        else:
-            self.close()
+        """Keep the commands from writing if the client has given up during a pause."""
+        has_left = self._has_stopped_sending()
+        self._is_overdue = has_left or bool(self.input_bytes) or has_input(self._transport)
+        if has_left and self._wave_run is not None:
+            end_writes(self.session, self._wave_run)
+        elif self.session.is_subscribed:
+            self.close()  # A subscriber has no other way to learn that it has missed messages.
 
     def hang_up(self) -> None:
         """Close the connection once the running command has ended, without sending its reply."""
@@ -293,8 +296,8 @@ class RedisConnection(asyncio.Protocol):
         finally:
             self._is_advancing = False
         # This precedes the replies, because a client may stop sending as soon as it has them.
-        if self._may_be_stale and is_drained and not self.input_bytes:
-            self._may_be_stale = self._has_stopped_sending()
+        if self._is_overdue and is_drained and not self.input_bytes:
+            self._is_overdue = has_input(self._transport) or self._has_stopped_sending()
         if self._out:
             self._flush()
         if is_drained and self._error is not None:
@@ -310,15 +313,15 @@ class RedisConnection(asyncio.Protocol):
 
     def _run(self, wave: Wave) -> None:
         self._running = wave.calls
-        if self._may_be_stale and self._has_stopped_sending():
-            self._on_replies([suspended()] * len(wave.calls))
+        if self._is_overdue and self._has_stopped_sending():
+            self._on_replies([CommandError(_GIVEN_UP, "TRYAGAIN")] * len(wave.calls))
         else:
             steps = wave.run(self.session, may_postpone=True)
             run = self._shared.driver.run(steps, self.session.caller, self._on_replies)
             self._wave_run = run if self._is_running else None
 
     def _has_stopped_sending(self) -> bool:
-        return self.has_eof or has_sent_eof(self._transport) or has_failed(self._transport)
+        return self.has_eof or has_stopped_sending(self._transport)
 
     def _is_turn_over(self) -> bool:
         return monotonic() - self.active_at > _TURN_S
@@ -327,10 +330,13 @@ class RedisConnection(asyncio.Protocol):
         is_full = self._is_write_paused and self.unsent_bytes > UNREAD_BYTES_MAX
         return is_full or self._receipts.awaits_acknowledgement
 
-    def _schedule(self) -> None:
+    def _schedule(self, delay_s: float = 0) -> None:
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._loop.call_soon(self._continue)
+            if delay_s:
+                self._loop.call_later(delay_s, self._continue)
+            else:
+                self._loop.call_soon(self._continue)
 
     def _continue(self) -> None:
         self._shared.check_pause()
@@ -455,7 +461,7 @@ class RedisConnection(asyncio.Protocol):
         elif 2 * self._shared.partial_messages.buffered_bytes > limits.clients_bytes:
             most = 0  # Reading ahead is optional, and must not get a connection evicted.
         else:
-            most = READ_AHEAD_BYTES
+            most = limits.client_bytes if self._is_overdue else READ_AHEAD_BYTES
         should_pause = not is_drained and waiting > most
         if not (should_pause and waits_for_reader):
             self._set_timer(None)

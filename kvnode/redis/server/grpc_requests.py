@@ -12,6 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Final
 
@@ -24,6 +25,7 @@ from kvnode.redis.execution.dispatch import Call, waves_of
 from kvnode.redis.execution.resends import may_write
 from kvnode.redis.execution.rights import require_role
 from kvnode.redis.execution.table import COMMANDS, NO_KEYS, READS, SUBCOMMANDS, Command
+from kvnode.redis.procedures.driver import Run
 from kvnode.redis.procedures.steps import Steps, wait
 from kvnode.redis.protocol.parser import ARGUMENT_COST
 from kvnode.redis.protocol.replies import CommandError, NullArray, Reply, shown
@@ -33,7 +35,7 @@ from kvnode.redis.state.session import NoConnection, Session
 from kvnode.redis.state.terms import Allowance, HeldClaims
 from kvnode.redis.typed.keys import TypedKey
 from kvnode.redis.typed.lists import takers
-from kvnode.redis.values.attempts import under_terms
+from kvnode.redis.values.attempts import end_writes, under_terms
 from kvnode.runtime.clients.executor import EXPIRED
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2
@@ -107,7 +109,10 @@ class RunningRequest(NoConnection):
         """The memory that `reserve` has granted for the replies."""
         self.is_abandoned = False
         """Whether the caller has cancelled the request, or has disconnected."""
-        self._has_lost_reply = False
+        self.deadline = math.inf
+        """The time of the event loop after which no command begins."""
+        self.driven: Run | None = None
+        self._has_lost_reply = self._was_paused = False
         self._on_hold, self._reserve = on_hold, reserve
         self._held_bytes = 0
         self._why_sent_away = ""
@@ -128,7 +133,19 @@ class RunningRequest(NoConnection):
         self.is_abandoned = True
         if (attempt := self.session.terms.attempt) is not None:
             attempt.allowance = Allowance(attempt.allowance.until)
+        if self._was_paused:
+            self._end_writes()
         self.close()
+
+    def on_resumed(self, now: float) -> None:
+        """Write nothing more if the caller has given up during a pause, or turns out to have."""
+        self._was_paused = True
+        if self.is_abandoned or now >= self.deadline:
+            self._end_writes()
+
+    def _end_writes(self) -> None:
+        if self.driven is not None and self.session.terms.attempt is None:  # An attempt has an end.
+            end_writes(self.session, self.driven)
 
     def leave_in_doubt(self) -> None:
         """Keep the popped items claimed, because the caller may or may not get the response.

@@ -4,13 +4,15 @@ Invariants:
 - Every request is answered once, or else its stream ends.
 - When a stream ends, its blocking commands end, and none of its commands begins.
 - An attempt ends at the latest `until` that arrived before its cancellation or its stream's end.
+- After a pause of the process, a request that was not read is refused, and a running one writes
+  nothing more if its caller has given up.
 - The requests and replies that a node holds are limited in number and in size.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from itertools import count
 
@@ -36,6 +38,7 @@ from kvnode.runtime.clients.validation import InvalidOperation, require_epoch
 from kvnode.runtime.clock import now_us
 from kvnode.runtime.grpc_wire import OTHER_CLUSTER, Stream
 from kvnode.runtime.memory_budget import MemoryBudget, PartialMessages
+from kvnode.runtime.watchdog import CheckPause
 from kvproto import kv_pb2
 from kvproto.formats.reasons import Reason
 from kvproto.transport.status import Code, StreamEnded
@@ -45,6 +48,7 @@ UNSENT_RESPONSES_MAX = 1_024
 _LEAVE_S = 1.0
 """How long a stream stays open after its client was asked to leave and has all its responses."""
 _SENT_AWAY = "this node cannot serve clients now"
+_WAS_PAUSED = "this node was suspended before it read the request"
 _Response = kv_pb2.CommandsResponse | RunningRequest
 """A response that the stream has made itself, or a request that has ended and holds its own."""
 
@@ -56,11 +60,11 @@ class CommandStreams:
         host: The parts of the node that commands use.
         driver: Runs the commands.
         held: Limits the memory that running commands hold.
-        check_pause: Calls `send_away` if the process has just been suspended.
+        check_pause: Calls `on_resumed` if the process has just been paused.
     """
 
     def __init__(
-        self, host: Host, driver: Driver, held: PartialMessages, check_pause: Callable[[], None]
+        self, host: Host, driver: Driver, held: PartialMessages, check_pause: CheckPause
     ) -> None:
         self.host, self.driver, self.held, self.check_pause = host, driver, held, check_pause
         self.requests = MemoryBudget(host.limits.clients_bytes)
@@ -101,6 +105,11 @@ class CommandStreams:
         for stream in self._open:
             stream.send_away(self.host.why_closed() or _SENT_AWAY)
 
+    def on_resumed(self) -> None:
+        """Refuse the requests that have waited through a pause, so that they are repeated."""
+        for stream in self._open:
+            stream.on_resumed()
+
 
 class _CommandStream(CallStream[_Response]):
     """The stream of one client."""
@@ -132,12 +141,20 @@ class _CommandStream(CallStream[_Response]):
 
     def send_away(self, why: str) -> None:
         """Refuse further requests, end those that wait, and ask the client to close the stream."""
-        if self._why_sent_away:
-            return
-        self._why_sent_away = why
-        self._respond(kv_pb2.CommandsResponse(closing=True))
+        self._announce_close(why)
         for request in list(self._running.values()):
             request.send_away(why)
+
+    def on_resumed(self) -> None:
+        """Ask the client for a new stream. The running requests go on unless they are given up."""
+        self._announce_close(_WAS_PAUSED)
+        for request in list(self._running.values()):
+            request.on_resumed(self._loop.time())
+
+    def _announce_close(self, why: str) -> None:
+        if not self._why_sent_away:
+            self._why_sent_away = why
+            self._respond(kv_pb2.CommandsResponse(closing=True))
 
     # ---- requests ------------------------------------------------------------------------
 
@@ -240,9 +257,10 @@ class _CommandStream(CallStream[_Response]):
         self._request_bytes += size
         timer = None
         if timeout_ms:
+            request.deadline = self._loop.time() + timeout_ms / 1_000
             timer = self._loop.call_later(timeout_ms / 1_000, request.close)
         on_done = partial(self._on_done, request, size, timer)
-        self._shared.driver.run(steps, self._caller, on_done)
+        request.driven = self._shared.driver.run(steps, self._caller, on_done)
 
     def _on_done(
         self, request: RunningRequest, size: int, timer: asyncio.TimerHandle | None, _: None
@@ -250,6 +268,7 @@ class _CommandStream(CallStream[_Response]):
         if timer is not None:
             timer.cancel()
         del self._running[request.response.id]
+        request.driven = None
         self._shared.running -= 1
         self._shared.requests.give_back(size)
         self._request_bytes -= size

@@ -43,6 +43,7 @@ from kvnode.runtime.peers.calls import Respond
 from kvnode.runtime.peers.publications import PublicationQueue
 from kvnode.runtime.rejections import TOO_MANY_CLIENTS
 from kvnode.runtime.sockets import host_of, keep_alive
+from kvnode.runtime.watchdog import CheckPause, never_paused
 
 log = logging.getLogger(__name__)
 
@@ -66,8 +67,7 @@ class RedisService:
         publication_queues: Returns the queues of the peers that take published messages.
         neighbours: Sends calls and notices to the other nodes.
         partial_messages: Limits the unfinished input of all the node's clients together.
-        check_pause: Calls `on_resumed` if the process has just been suspended.
-        has_just_resumed: Returns whether a new connection may have waited through a suspension.
+        check_pause: Calls `on_resumed` if the process has just been paused.
         web_port: The node's HTTP port, for the error that an HTTP request gets.
         latencies: The node's latency histograms, in which the commands count.
         begin_trace: Starts the span of a command, if spans are exported.
@@ -88,8 +88,7 @@ class RedisService:
         publication_queues: Callable[[], Iterable[PublicationQueue]] = tuple,
         neighbours: Neighbours | None = None,
         partial_messages: PartialMessages | None = None,
-        check_pause: Callable[[], None] = lambda: None,
-        has_just_resumed: Callable[[], bool] = lambda: False,
+        check_pause: CheckPause = never_paused,
         web_port: int = 0,
         latencies: Latencies | None = None,
         begin_trace: BeginTrace | None = None,
@@ -97,7 +96,6 @@ class RedisService:
         fail: Callable[[BaseException], None],
     ) -> None:
         self._on_alarm = on_alarm
-        self._has_just_resumed = has_just_resumed
         self._driver = Driver(executor, fail, limits.clients_bytes)
         self._ids = count(1)
         self._why_shut, self._is_draining = why_closed, False
@@ -126,7 +124,6 @@ class RedisService:
             begin_trace=begin_trace,
             relay=Relay(publication_queues),
             neighbours=neighbours or LinkedNeighbours(),
-            count_pauses=executor.count_pauses,
         )
         self.expiries = ExpiryAnnouncer(node, feeds, self.host.relay, fail)
         self.host.broker.on_event_subscription = self.expiries.refresh
@@ -148,7 +145,6 @@ class RedisService:
         on_closed: Callable[[], None],
     ) -> None:
         """Take over a connection. `first` holds the bytes that were already read from it."""
-        may_be_stale = self._has_just_resumed()
         if rejection := self._rejection():
             self.host.totals.rejected_connections += 1
         else:
@@ -164,7 +160,7 @@ class RedisService:
             connection.reject(rejection)
         else:
             keep_alive(transport)
-            connection.start(first, may_be_stale=may_be_stale)
+            connection.start(first)
 
     def check(self) -> None:
         """Close the connections that would otherwise get errors for as long as they stay open."""
@@ -184,11 +180,10 @@ class RedisService:
         self.host.waiters.interrupt_all()
 
     def on_resumed(self) -> None:
-        """Keep the commands that have waited through a suspension of the process from running."""
-        self.grpc.send_away()
+        """Keep the commands that were given up during a pause of the process from writing."""
+        self.grpc.on_resumed()
         for session in list(self.host.sessions.values()):
             cast("RedisConnection", session.client).on_resumed()
-        self.host.waiters.interrupt_all()
 
     async def see_off(self, timeout_s: float) -> None:
         """Send Sentinel clients to other nodes, by closing each connection while it is not in use.

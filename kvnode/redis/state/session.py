@@ -142,8 +142,6 @@ class Host:
     """The procedures that this node is running for other nodes."""
     waiters: Waiters = field(default_factory=Waiters)
     """The commands that are blocked."""
-    count_pauses: Callable[[], int] = lambda: 0
-    """Returns how often the process has been suspended."""
 
     def why_unable(self) -> str:
         """Return why work that any node can do must go to another one, or "" if it need not."""
@@ -240,8 +238,8 @@ class HeldLatches:
     names: set[int] = field(default_factory=set)
     is_alone: bool = False
     """Whether the wave has only one command."""
-    requested_at: int | None = None
-    """While that command reads ahead of its latches, the number of pauses before it asked."""
+    is_reading_ahead: bool = False
+    """Whether that command has begun although its latches have not been granted yet."""
 
 
 @dataclass(slots=True)
@@ -358,7 +356,7 @@ class Session:
 
         A pipeline's commands run in lockstep, a script's may be buffered, and spans need requests.
         """
-        is_latched_alone = self.latches.is_alone and self.latches.requested_at is None
+        is_latched_alone = self.latches.is_alone and not self.latches.is_reading_ahead
         return is_latched_alone and self.may_block and self.host.begin_trace is None
 
     @property

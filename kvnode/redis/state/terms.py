@@ -106,3 +106,5 @@ class Terms(NamedTuple):
 
 
 NO_TERMS: Final = Terms()
+ENDED: Final = 1
+"""The `until` of a command whose caller has given up. Every timestamp is later."""

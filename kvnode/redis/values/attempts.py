@@ -24,7 +24,7 @@ from kvnode.core.versions.types.counter import COUNTER, CounterState
 from kvnode.redis.procedures.driver import Run
 from kvnode.redis.procedures.steps import Steps, with_requests
 from kvnode.redis.state.session import Session
-from kvnode.redis.state.terms import Allowance, Attempt, Terms
+from kvnode.redis.state.terms import ENDED, Allowance, Attempt, Terms
 from kvnode.runtime.clients.requests import ConditionalCall, Read, Request, ScanRequest, Write
 from kvproto.formats.reasons import Reason
 from kvproto.policy.command_retries import CALL_ID_BYTES, digest_of
@@ -85,8 +85,8 @@ def end_writes(session: Session, run: Run) -> None:
 
     The session's terms pass that on to the homes of keys.
     """
-    session.terms = Terms(Attempt(Allowance(until=1)))
-    run.amend = partial(_with_terms, until=1, r=0)
+    session.terms = Terms(Attempt(Allowance(ENDED)))
+    run.amend = partial(_with_terms, until=ENDED, r=0)
 
 
 def _with_terms(request: Request, until: int, r: int) -> Request:

@@ -6,8 +6,6 @@ ends. The commands inside a transaction or a script therefore find most of their
 Invariants:
 - No latch is held while the node waits for a client, or while a command is blocked.
 - A session that holds latches waits only briefly for further ones, because that can deadlock.
-- A command that has waited through a suspension of the process does not begin. Its client may have
-  repeated it on another node, and made further changes.
 """
 
 from __future__ import annotations
@@ -36,42 +34,33 @@ goes on without the latch.
 def take_latches(session: Session, wanted: Wanted, *, may_read_ahead: bool = False) -> Steps[None]:
     """Take those of the latches that the session has not requested yet.
 
-    With `may_read_ahead`, this can return before they are granted. It then sets `requested_at`, and
-    the command must run as kvnode.redis.values.reading_ahead describes.
+    With `may_read_ahead`, this can return before they are granted. It then sets
+    `is_reading_ahead`, and the command must run as kvnode.redis.values.reading_ahead describes.
 
     Raises:
-        CommandError: The session's first latches stayed busy for too long, or the process was
-            suspended during the wait.
+        CommandError: The session's first latches stayed busy for too long.
     """
     if session.latches.holds:
         is_granted = yield from request_latches(session, wanted, LATE_WAIT_MS)
         session.host.totals.skipped_latches += not is_granted
     elif hold := _acquire(session, wanted):
         if not hold.is_granted:
-            pauses = session.host.count_pauses()
             latches = session.host.node.latches
             if may_read_ahead and latches.may_read_ahead(hold):
                 # If more commands on the key arrive in this pass, they had better run together.
                 yield next_pass()
                 if latches.may_read_ahead(hold):
-                    session.latches.requested_at = pauses
+                    session.latches.is_reading_ahead = True
                     return
-            yield from await_grant(session, hold, pauses)
+            yield from await_grant(session, hold)
         if session.whole is not None:
             session.begin_again()
 
 
-def await_grant(session: Session, hold: Hold, pauses: int) -> Steps[None]:
-    """Wait for a session's first latches, which it requested after this many pauses.
-
-    Raises:
-        CommandError: They stayed busy for too long, or the process was suspended.
-    """
+def await_grant(session: Session, hold: Hold) -> Steps[None]:
+    """Wait for a session's first latches, or raise CommandError if they stay busy for too long."""
     if not hold.is_granted:
         yield LatchWait(hold, longest_wait_ms(session))
-    if session.host.count_pauses() != pauses:
-        release_latches(session)
-        raise suspended()
     if not hold.is_granted:
         release_latches(session)
         raise contended()
@@ -108,7 +97,7 @@ def release_latches(session: Session) -> None:
     while held.holds:
         session.host.node.latches.release(held.holds.pop())
     held.names.clear()
-    held.requested_at = None
+    held.is_reading_ahead = False
 
 
 def suspend_latches(session: Session) -> Wanted:
@@ -179,9 +168,3 @@ def contended() -> CommandError:
 
 def _suspend_if_alone(session: Session) -> Wanted:
     return suspend_latches(session) if session.may_block and session.latches.is_alone else {}
-
-
-def suspended() -> CommandError:
-    """Return the error of a command that had to wait because the process was suspended."""
-    text = "this node was suspended before the command began, and nothing was changed"
-    return CommandError(text, "TRYAGAIN")

@@ -44,7 +44,7 @@ def read_ahead(session: Session, begin: Callable[[], Steps[T]]) -> Steps[T]:
                 result = yield step
             except Exception as error:  # noqa: BLE001 (passed on to the command)
                 resume, result = steps.throw, error
-            if session.latches.requested_at is not None:
+            if session.latches.is_reading_ahead:
                 yield from confirm_latches(session)
             step = resume(result)
             del result  # The responses may be large.
@@ -68,9 +68,9 @@ def confirm_latches(session: Session) -> Steps[None]:
         CommandError: The command did not get its latches.
     """
     held = session.latches
-    if (pauses := held.requested_at) is not None:
-        held.requested_at, (hold,) = None, held.holds
-        yield from await_grant(session, hold, pauses)
+    if held.is_reading_ahead:
+        held.is_reading_ahead, (hold,) = False, held.holds
+        yield from await_grant(session, hold)
         if hold.is_disturbed:
             raise _Disturbed
 

@@ -10,8 +10,8 @@ Invariants:
 - Every request gets exactly one result. A failure is a result, not an exception.
 - A write is reported as not applied only if none of its attempts can have been applied.
 - No write is submitted with a timestamp after its `until`.
-- A write is not restamped after a suspension of the process, because the newer version may be its
-  own caller's next write.
+- A write is not restamped if its caller has given up during a pause of the process, because the
+  newer version may be that caller's next write.
 - A request that fails is not retried. Its caller decides whether to try another node. The
   exceptions are a conditional call with an uncertain outcome
   (kvnode.runtime.clients.conditional_calls), and a read or write that waits for suspected nodes
@@ -70,6 +70,7 @@ from kvnode.runtime.clients.scans import scan_result
 from kvnode.runtime.clients.validation import InvalidOperation, Validator, has_expiry, rejection
 from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.tracing import Tracing
+from kvnode.runtime.watchdog import CheckPause, never_paused
 from kvproto.formats.conditional import Action
 from kvproto.formats.expiry import NEVER
 from kvproto.formats.reasons import Reason
@@ -77,7 +78,8 @@ from kvproto.formats.timestamps import ms_of_hlc, should_restamp
 from kvproto.policy.counter_writers import TOTAL_MAX, is_total
 
 EXPIRED = "the time that the client allowed for this attempt has passed"
-SUSPENDED = "this node was suspended during the request"
+_CANCELLATIONS_S = 0.25
+"""The time after a pause in which a node reads the cancellations that were sent during it."""
 OnResponse = Callable[[int, Response], None]
 """Receives the position of a request in its batch, and the request's result."""
 
@@ -91,10 +93,9 @@ class Executor:
         validator: Validator,
         clock: HybridClock,
         tracing: Tracing,
-        count_pauses: Callable[[], int] = lambda: 0,
+        check_pause: CheckPause = never_paused,
     ) -> None:
-        self.count_pauses = count_pauses
-        """Returns how often the process has been suspended."""
+        self.check_pause = check_pause
         self.fail = host.fail
         self.validator = validator
         self.clock = clock
@@ -142,6 +143,7 @@ class Executor:
         *,
         timeout_ms: int = 0,
         require_all_valid: bool = False,
+        is_given_up: Callable[[int], bool] = lambda _: False,
     ) -> Execution:
         """Start a batch of requests, and report each result as soon as it is known.
 
@@ -158,13 +160,14 @@ class Executor:
             timeout_ms: The time for the whole batch. 0 means the node's default.
             require_all_valid: If any request is invalid or not permitted, run none of them, and
                 report that failure for each.
+            is_given_up: Returns whether the caller of the request at a position has given up.
         """
         token = CALLER.set(caller.principal)
         try:
             ops = _Preparer(self.validator, self.clock, timeout_ms).prepare(requests)
         finally:
             CALLER.reset(token)
-        execution = Execution(self, requests, ops, caller, on_response)
+        execution = Execution(self, requests, ops, caller, on_response, is_given_up)
         if require_all_valid and (invalid := [op for op in ops if type(op) is Failure]):
             ops = [invalid[0]] * len(ops)
         plain: list[Op] = []
@@ -272,7 +275,7 @@ class Execution:
     """A batch of requests that the executor has started."""
 
     __slots__ = (
-        "_executor", "_on_response", "_ops", "_pauses", "_requests", "_restamped", "caller",
+        "_executor", "_is_given_up", "_on_response", "_ops", "_requests", "_restamped", "caller",
         "is_cancelled", "running",
     )  # fmt: skip
 
@@ -283,11 +286,11 @@ class Execution:
         ops: list[Op | Failure],
         caller: Caller,
         on_response: OnResponse,
+        is_given_up: Callable[[int], bool],
     ) -> None:
         self._executor, self._requests, self._ops = executor, requests, ops
-        self._on_response = on_response
+        self._on_response, self._is_given_up = on_response, is_given_up
         self._restamped: set[int] = set()
-        self._pauses = executor.count_pauses()
         self.caller = caller
         self.is_cancelled = False
         self.running: list[PendingBatch | asyncio.Task[Any]] = []
@@ -315,7 +318,9 @@ class Execution:
             elif type(call := self._requests[position]) is ConditionalCall:
                 self._on_first_attempt(position, call, decision_in(result))
             elif type(result) is PutResult and result.newer and self._restamps(position, result):
-                if isinstance(repeat := self._restamp(position, result), Failure):
+                if (wait_s := _CANCELLATIONS_S - self._executor.check_pause()) > 0:
+                    asyncio.get_running_loop().call_later(wait_s, self.on_results, [result])
+                elif isinstance(repeat := self._restamp(position, result), Failure):
                     self._on_response(position, self._response(position, repeat))
                 else:
                     repeats.append(repeat)
@@ -381,9 +386,8 @@ class Execution:
         write = write._replace(write_id=os.urandom(WRITE_ID_BYTES), timestamp=clock.tick(now_ms))
         self._ops[position] = write
         self._restamped.add(position)
-        if self._executor.count_pauses() != self._pauses:
-            return rejection(write, ErrorCode.TIMEOUT, SUSPENDED)
-        if 0 < request.until < write.timestamp:
+        is_late = write.deadline_us <= self._executor.validator.now_us()
+        if is_late or self._is_given_up(position) or 0 < request.until < write.timestamp:
             return rejection(write, ErrorCode.TIMEOUT, EXPIRED)._replace(
                 reason=Reason.ATTEMPT_EXPIRED
             )

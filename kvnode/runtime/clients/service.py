@@ -65,6 +65,7 @@ from kvnode.runtime.memory_budget import MemoryBudget
 from kvnode.runtime.outbox import Outgoing, ReplyQueue
 from kvnode.runtime.pump import BLOCKED, Pump
 from kvnode.runtime.topology_codec import encode_topology
+from kvnode.runtime.watchdog import CheckPause, never_paused
 from kvproto import kv_pb2
 from kvproto.formats.reasons import Reason
 from kvproto.transport.status import Code, StreamEnded
@@ -96,8 +97,7 @@ class ClientService:
         *,
         why_isolated: Callable[[], str] = str,
         request_topology: Callable[[], None] = lambda: None,
-        check_pause: Callable[[], None] = lambda: None,
-        count_pauses: Callable[[], int] = lambda: 0,
+        check_pause: CheckPause = never_paused,
         forwarder: Forwarder | None = None,
         serve_commands: StreamMethod | None = None,
     ) -> None:
@@ -106,8 +106,7 @@ class ClientService:
         Clients are rejected while `why_isolated` returns a reason why this node is not part of a
         live cluster. `request_topology` asks the peers for their topology, and is called when a
         client knows a newer one. `check_pause` is called before each frame is read, and calls
-        `end_streams` if the process has been paused. `count_pauses` does so too, and returns the
-        number of pauses. `forwarder` passes the calls of stock gRPC
+        `end_streams` if the process has been paused. `forwarder` passes the calls of stock gRPC
         clients to a peer while this node is sick. `serve_commands` serves the streams of Redis
         commands.
         """
@@ -133,7 +132,7 @@ class ClientService:
         self._heartbeat_timer: Timer | None = None
         self._heartbeat_due_us = 0.0
         self._clock = pump.clock
-        self.executor = Executor(self, validator, node.clock, pump.tracing, count_pauses)
+        self.executor = Executor(self, validator, node.clock, pump.tracing, check_pause)
         self._parts = PartGuard(
             LocalClient(self.executor),
             lambda: validator.topology,

@@ -55,6 +55,7 @@ from kvnode.runtime.peers.link import BULK, LINK, payload
 from kvnode.runtime.peers.local_member import LocalMember
 from kvnode.runtime.peers.publications import Publication, decode_publications
 from kvnode.runtime.pump import BLOCKED, Pump
+from kvnode.runtime.watchdog import CheckPause, never_paused
 from kvproto import peer_pb2
 from kvproto.formats.reasons import Reason
 from kvproto.transport.status import Code, StreamEnded
@@ -242,7 +243,7 @@ class InboundLinks:
         limits: Limits,
         *,
         overrides: Mapping[str, str] | None = None,
-        check_pause: Callable[[], None] = lambda: None,
+        check_pause: CheckPause = never_paused,
         on_publications: OnPublications = lambda _, confirm: confirm(),
         on_call: OnCall = lambda _, respond: respond(NO_RESPONSE),
         on_notice: Callable[[NodeNumber, bytes], None] = lambda _, __: None,

@@ -70,7 +70,7 @@ class CheckedService(ClientService):
             world.limits,
             why_isolated=lambda: local.installer.why_isolated,
             request_topology=links.beat,
-            count_pauses=lambda: host.long_pauses,
+            check_pause=lambda: (world.now_us - host.resumed_us) / 1e6,
         )
         self._world = world
         self.is_sending_heartbeats = False

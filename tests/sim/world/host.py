@@ -13,6 +13,7 @@ Invariants:
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable
 from dataclasses import replace
@@ -108,8 +109,8 @@ class Host:
         """Whether the next incarnation is the first to run from a copy of the data directory."""
         self.losses = Losses(self, world)
         self._paused_us = 0
-        self.long_pauses = 0
-        """The number of pauses that the watchdog of a real process would have noticed."""
+        self.resumed_us = -math.inf
+        """The end of the last pause that the process has noticed."""
         self.boots = 1
         """How often the machine has been started."""
 
@@ -448,7 +449,7 @@ class Host:
         frozen, self._frozen = self._frozen, None
         assert self.transport is not None
         if world.now_us - self._paused_us > 1_000 * world.limits.silence_ms + _PULSE_US:
-            self.long_pauses += 1
+            self.resumed_us = world.now_us
             self.transport.inbound.end_streams()
             if self.redis is not None:
                 self.soon(self.redis.service.on_resumed)
