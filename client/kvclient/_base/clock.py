@@ -57,6 +57,7 @@ class HybridClock:
         "_ahead_ms",
         "_before",
         "_fresh_ms",
+        "_hybrid_ms",
         "_last",
         "_max_skew_ms",
         "_offsets",
@@ -84,8 +85,8 @@ class HybridClock:
         `_before`.
         """
         self._before: dict[int, int] = {}
-        self._reported_ms = 0
-        """The offset in the latest report of any node."""
+        self._reported_ms = self._hybrid_ms = 0
+        """The offsets of the physical and the hybrid time in the latest report of any node."""
 
     @property
     def is_set(self) -> bool:
@@ -115,6 +116,7 @@ class HybridClock:
             self._before = self._offsets if at_ms < self._until + self._fresh_ms else {}
             self._offsets, self._until = {}, at_ms + self._fresh_ms
         self._reported_ms = ahead_ms = wall_ms - at_ms
+        self._hybrid_ms = (hlc >> LOGICAL_BITS) - at_ms
         known_ms = self._offsets.get(node, ahead_ms - 1)
         if ahead_ms - self._ahead_ms > _STEP_MS and self._has_stepped(node, ahead_ms):
             self._offsets, self._before = {}, {}
@@ -159,6 +161,11 @@ class HybridClock:
         """A step of the nodes' time that the latest response shows, but `wall_ms` does not yet."""
         step_ms = self._reported_ms - self._ahead_ms
         return step_ms if abs(step_ms) > _STEP_MS else 0
+
+    def latest(self, now: float) -> int:
+        """Return the nodes' estimated hybrid time, which follows the fastest of their clocks."""
+        reported_ms = int((now + self._slept_s()) * 1000) + self._hybrid_ms
+        return max(self.tick(now), reported_ms << LOGICAL_BITS)
 
     def tick(self, now: float, *, above: int = 0, count: int = 1) -> int:
         """Return a timestamp above all earlier ones and above `above`.

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Any, TypeAlias
 
 from kvclient import errors
-from kvclient._base.ttl import TTL, ExpiresAt
+from kvclient._base.ttl import TTL, ExpiresAt, Lifetime
 from kvclient._calls.validation import quorum, require_several, ttl_milliseconds
 from kvclient._transport.call_methods import COMMAND_ERRORS
 from kvclient.errors import InvalidRequest, KVError, Uncertain, with_reason
@@ -36,10 +36,7 @@ def request_of(
     """Validate commands and return their request, or raise TypeError or InvalidRequest."""
     require_several(commands, "commands must be an iterable of commands")
     request = pb.CommandsRequest(keyspace=keyspace, r=quorum("r", r))
-    if isinstance(lifetime := ttl_milliseconds(ttl), ExpiresAt):
-        request.expires_ms = requested_expiry(lifetime.expires_ms)
-    else:
-        request.ttl_ms = lifetime
+    set_lifetime(request, ttl_milliseconds(ttl))
     for command in commands:
         require_several(command, "a command must be a sequence of arguments")
         if len(request.commands) == COMMANDS_MAX:
@@ -49,6 +46,14 @@ def request_of(
     if (size := request.ByteSize()) > (most := MESSAGE_BYTES_MAX - _FIELDS_BYTES):
         raise InvalidRequest(f"the commands of a call must be at most {most:,} bytes, got {size:,}")
     return request
+
+
+def set_lifetime(request: pb.CommandsRequest, lifetime: Lifetime) -> None:
+    """Set the TTL that a request's writes give their keys."""
+    if isinstance(lifetime, ExpiresAt):
+        request.expires_ms = requested_expiry(lifetime.expires_ms)
+    else:
+        request.ttl_ms = lifetime
 
 
 def argument_bytes(argument: Argument) -> bytes:

@@ -5,23 +5,24 @@ Invariants:
   (kvproto.policy.command_retries).
 - When it succeeds, each of its attempts has been answered or has ended, provided that the nodes
   are recent enough to end attempts.
+- A pipeline that cannot be sent again waits for its node until its deadline.
 - Once a write may have been applied, it never fails with an error whose outcome is `not applied`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from random import uniform
 from typing import TYPE_CHECKING, Any
 
 from kvclient import errors
 from kvclient._calls.commands import decoded, unsent_error
 from kvclient._routing.outages import QuorumLost, is_lasting
 from kvclient._routing.retry import WAS_CLOSED
-from kvclient._transport.command_streams import CommandStream, Patience
+from kvclient._transport.command_streams import CommandStream
 from kvclient._transport.topology_change import format_replies, with_node_ids
 from kvclient.bounds import Bounds
 from kvclient.errors import KVError, Reply, Uncertain, too_late_to_resolve, with_reason
@@ -55,8 +56,6 @@ _TRANSIENT = (errors.Unavailable, errors.Timeout, errors.Overloaded, Uncertain)
 _LOCAL = (errors.StorageFull, errors.CorruptData)
 """The errors that another node may not have, but that waiting does not remove."""
 _FINAL = (Reason.RECEIPT_LOST, Reason.DATA_LOST)
-_PAUSES_S = 0.02, 0.5
-"""The first and the longest pause, in seconds, after all nodes have been tried."""
 _NODE_SHARE = 0.9
 """The share of the time left in which the node may begin commands, so that it can still reply."""
 _ALLOWANCE_MAX_S = 3.0
@@ -94,6 +93,8 @@ class Pipeline:
             for each, is_read in pairs
         ]
         self.is_blocking = len(commands) == 1 and may_block(commands[0])
+        self.response_timeout_s = math.inf
+        """How long a blocking command that cannot be repeated waits for a suspected node."""
         self.call_id = b""
         """Set while a retry would recognise all earlier attempts."""
         self._lacks_call_id = False
@@ -111,6 +112,8 @@ class Pipeline:
         """A timestamp that precedes all writes which began after the call had failed."""
         self._replies: list[Any] | None = None
         self._least_s = 0.0
+        self._after = 0
+        """The end of the abandoned attempts on its keys."""
         self._tried: dict[str, Reply] = {}
         self._best: list[Any] = []
         """The results of the latest attempt that a node has answered, or else of the latest one."""
@@ -136,15 +139,16 @@ class Pipeline:
         if self._replies is not None:
             return self._replies
         loop, clock = asyncio.get_running_loop(), cluster.engine.clock
-        began, pause_s = loop.time(), _PAUSES_S[0]
+        began, rounds = loop.time(), 0
         deadline, now_ms = began + timeout_s, clock.wall_ms(began)
         self._began_ms = self._began_ms or now_ms
         if too_late := too_late_to_resolve(now_ms - self._began_ms, clock.max_skew_ms):
             return [too_late for _ in self.is_read]
+        outlast = cluster.commands.outlast
         while True:
-            may_change = False
+            may_change, rounds = False, rounds + 1
             for address in cluster.commands.addresses(self.request.keyspace, self._key):
-                await cluster.commands.outlast(self.request.keyspace, self.written_keys, deadline)
+                self._after = await outlast(self.request.keyspace, self.written_keys, deadline)
                 if cluster.is_closed:
                     self._best = [errors.Unavailable(WAS_CLOSED) for _ in self.is_read]
                     return self._results(cluster)
@@ -166,12 +170,12 @@ class Pipeline:
                     isinstance(each, _TRANSIENT) and each.reason is not Reason.UNSUPPORTED_COMMANDS
                     for each in failures
                 )
+            pause_s = cluster.engine.backoff_s(rounds)
             if not may_change or loop.time() + pause_s >= deadline:
                 return self._results(cluster)
             if self._has_lost_quorum(loop.time() - began, cluster.bounds):
                 return self._results(cluster)
-            await cluster.pause(uniform(pause_s / 2, pause_s))
-            pause_s = min(2 * pause_s, _PAUSES_S[1])
+            await cluster.pause(pause_s)
             if not (self._is_answered or cluster.is_closed):
                 await cluster.rediscover(deadline - loop.time())
 
@@ -208,7 +212,7 @@ class Pipeline:
         began = loop.time()
         try:
             # A call that cannot be repeated is not entrusted to a node that may have frozen.
-            if not stream.is_ready or (stream.may_have_frozen and not self.can_resume):
+            if not stream.is_usable or (not self.can_resume and stream.link.may_have_frozen(began)):
                 await stream.require_response(deadline, self._least_s)
             if why := self._why_too_old(stream):
                 error = with_reason(errors.Unavailable(why), Reason.UNSUPPORTED_COMMANDS)
@@ -216,7 +220,7 @@ class Pipeline:
             return await self._send(cluster, stream, deadline), True
         except Unanswered as ended:
             if self.request.HasField("attempt"):
-                cluster.commands.abandon(self.request.keyspace, self.written_keys, stream.end)
+                cluster.commands.abandon(self.request.keyspace, self.written_keys, stream.link.end)
             is_late = ended.status.code is Code.DEADLINE_EXCEEDED
             read_error = errors.Timeout if is_late else errors.Unavailable
             return [(read_error if x else Uncertain)(str(ended)) for x in self.is_read], False
@@ -240,19 +244,19 @@ class Pipeline:
     async def _send(
         self, cluster: ClusterConnection, stream: CommandStream, deadline: float
     ) -> list[Any]:
-        request, left_s = self.request, deadline - asyncio.get_running_loop().time()
+        request, now = self.request, asyncio.get_running_loop().time()
         cluster.commands.address_request(request)
-        request.timeout_ms = max(1, min(int(1_000 * _NODE_SHARE * left_s), (1 << 32) - 1))
+        request.timeout_ms = max(1, min(int(1_000 * _NODE_SHARE * (deadline - now)), (1 << 32) - 1))
         request.ClearField("attempt")
         if self.written_keys and stream.ends_attempts:
-            now = stream.timestamp()
-            self._began, request.after = self._began or now, cluster.commands.streams.after
+            request.after = cluster.engine.clock.tick(now, above=self._after)
+            latest = cluster.engine.clock.latest(now)
+            self._began = self._began or latest
             if self.can_resume:
-                self._describe(request.attempt, min(self._began, now))
+                self._describe(request.attempt, min(self._began, latest))
         self._lacks_call_id = not request.attempt.call_id
-        patience = self._patience(stream)
         answer = stream.attempt(
-            request, deadline, patience,
+            request, deadline, give_up_s=self._give_up_s(stream),
             least_s=self._least_s, is_blocking=self.is_blocking, is_pop=self._is_pop,
             may_write=bool(self.written_keys) or self.is_blocking,
         )  # fmt: skip
@@ -281,12 +285,10 @@ class Pipeline:
         if self.call_id:
             attempt.call_id, attempt.began, attempt.failed_at = self.call_id, began, self._failed_at
 
-    def _patience(self, stream: CommandStream) -> Patience:
-        if self.written_keys and not stream.ends_attempts:
-            return Patience.UNLIMITED
-        if not self.can_resume:
-            return Patience.UNLIMITED if self.is_blocking else Patience.FINAL
-        return Patience.REPEATABLE
+    def _give_up_s(self, stream: CommandStream) -> float:
+        """Return how long the call waits for a suspected node."""
+        may_repeat = self.can_resume and (stream.ends_attempts or not self.written_keys)
+        return 0 if may_repeat else self.response_timeout_s
 
     def _drop(self, cluster: ClusterConnection, response: pb.CommandsResponse | KVError) -> None:
         """Give back the items of a response that has arrived just as its caller was cancelled."""

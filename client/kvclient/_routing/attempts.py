@@ -184,11 +184,15 @@ class Attempts:
         self._metrics.attempts += 1
         connection.queue(operation, now)
 
-    def _begin_later(self, operation: Operation, at_least_s: float, now: float) -> None:
+    def delay_s(self, attempts: int, at_least_s: float) -> float:
+        """Return the seconds until a retry."""
         # Add jitter to the delay that the node requested. Otherwise all the operations that it
         # refused would be retried at the same moment.
         wait_s = at_least_s * self._rng.uniform(1.0, 1.5)
-        at = now + wait_s + backoff_s(operation.attempts, self._rng, self._bounds)
+        return wait_s + backoff_s(attempts, self._rng, self._bounds)
+
+    def _begin_later(self, operation: Operation, at_least_s: float, now: float) -> None:
+        at = now + self.delay_s(operation.attempts, at_least_s)
         heappush(self._waiting, (at, operation.id, operation))
         self._wake_at(at)
 

@@ -99,7 +99,7 @@ class Engine:
         self._alarm = alarm
         self._suspect = suspect
         self._bounds = bounds
-        self._detector = FailureDetector(bounds)
+        self.detector = FailureDetector(bounds)
         self._attempts = Attempts(
             self.router, self.metrics, rng=rng, bounds=bounds, wake_at=lambda _: self._set_alarm()
         )
@@ -194,6 +194,10 @@ class Engine:
         has_capacity = len(self.pending) + count <= bounds.operations_in_flight
         return has_capacity and self.bytes_in_flight + size <= bounds.bytes_in_flight
 
+    def backoff_s(self, attempts: int) -> float:
+        """Return the seconds until the next attempt of a call for which no node was usable."""
+        return self._attempts.delay_s(attempts, self._bounds.nobody_ms / 1000)
+
     def abandon(self, operation: Operation) -> None:
         """Drop an operation that its caller no longer waits for. A request already sent may still
         apply.
@@ -219,9 +223,13 @@ class Engine:
         if the message has them.
         """
         connection.main_stream_at = now
-        self._detector.on_activity(connection, now)
+        self.detector.on_activity(connection, now)
         if connection.state is _SUSPECTED:
             connection.state = ConnectionState.READY
+        self.on_time(connection, now, hlc, wall_ms)
+
+    def on_time(self, connection: NodeConnection, now: float, hlc: int, wall_ms: int) -> None:
+        """Update the client's clock from the times in a node's message, which may be 0."""
         if hlc and wall_ms:
             self.clock.observe(hlc, wall_ms, now, connection.number)
         elif wall_ms:  # The node has found that its clock is wrong.
@@ -409,7 +417,7 @@ class Engine:
     def _poll(self, now: float, late_s: float) -> None:
         """Check for slow and unresponsive nodes."""
         self._poll_at = now + self._bounds.tick_ms / 1000 if self.pending else math.inf
-        for connection in self._detector.timed_out(self.connections, now, late_s):
+        for connection in self.detector.timed_out(self.connections, now, late_s):
             self._suspect(connection)
             self._attempts.on_silent(connection, now)
         # Computed here and not in `submit`, where it took a seventh of the CPU time with a thousand

@@ -2,7 +2,8 @@
 
 A node with outstanding requests sends a frame at least every 100 ms, if only a heartbeat. A node
 that has sent nothing for twice that long is suspected. The timeout grows while nodes are slow in
-general: otherwise busy nodes would be suspected, receive each other's work, and become busier.
+general: otherwise busy nodes would be suspected, receive each other's work, and become busier. On a
+command stream, the outstanding request is the client's heartbeat (`_routing.command_links`).
 
 While a large message is in transit, any transferred bytes count as a sign of life (see
 `_transport.progress`). Progress on the bulk stream excuses missing responses to small operations
@@ -24,8 +25,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from typing import TypeVar
 
-from kvclient._routing.operation import ConnectionState, NodeConnection
+from kvclient._routing.operation import MAX_TIMEOUT_FACTOR, ConnectionState, Link
 from kvclient.bounds import Bounds
 
 GAP_FACTOR = 2.0
@@ -36,13 +38,13 @@ GAP_HALF_LIFE_S = 2.0
 """The half-life, in seconds, with which an observed gap between a node's messages decays, so that a
 brief pause is soon forgotten.
 """
-MAX_TIMEOUT_FACTOR = 5.0
-"""The largest factor by which the configured failure timeout is stretched."""
 OVERLOAD_FACTOR = 15.0
 """The factor that applies instead while all nodes are silent or the cluster is overloaded. Sending
 every operation twice would then only slow the nodes down further.
 """
 _OVERLOAD_MEMORY_S = 5.0
+
+LinkT = TypeVar("LinkT", bound=Link)
 
 
 class FailureDetector:
@@ -53,12 +55,12 @@ class FailureDetector:
         self._shortest_s = self._silence_s / GAP_FACTOR
         self._gap_s = 0.0
         self._gap_at = 0.0
-        self._restarted: set[NodeConnection] = set()
+        self._restarted: set[Link] = set()
         """The nodes whose failure timeout was restarted because this process stalled. A node is
         removed from the set when it next sends something.
         """
 
-    def on_activity(self, connection: NodeConnection, at: float) -> None:
+    def on_activity(self, connection: Link, at: float) -> None:
         """Record that a node sent a frame, or gave another sign of life."""
         if self._restarted:
             self._restarted.discard(connection)
@@ -72,28 +74,19 @@ class FailureDetector:
                 self._gap_s, self._gap_at = gap_s, at
         connection.last_activity_at = at
 
-    def _listen(self, connection: NodeConnection, now: float) -> None:
-        """Count partial transfers to or from a node as a sign that the node is alive."""
-        main_at, bulk_at = connection.listen(now)
-        connection.main_stream_at = max(connection.main_stream_at, main_at)
-        if connection.has_outstanding_small:
-            # Progress on the stream for large values counts only for a limited time: a stopped
-            # node's kernel can keep that stream moving while small operations go unanswered.
-            most_s = connection.bounds.silence_ms / 1000 * MAX_TIMEOUT_FACTOR
-            bulk_at = min(bulk_at, connection.main_stream_at + most_s)
-        if (at := max(main_at, bulk_at)) > connection.last_activity_at:
-            self.on_activity(connection, at)
+    def timeout_s(self, connection: Link, now: float) -> float:
+        """Return after how much silence a node is suspected, unless all nodes are struggling."""
+        return connection.bounds.silence_ms / 1000 * self._gap_factor(now)
 
-    def timed_out(
-        self, connections: Sequence[NodeConnection], now: float, late_s: float
-    ) -> list[NodeConnection]:
+    def timed_out(self, connections: Sequence[LinkT], now: float, late_s: float) -> list[LinkT]:
         """Return the nodes that have timed out since the last poll. `late_s` is how many seconds
         late this poll is running.
         """
         quiet = []
         for connection in connections:
             if connection.has_outstanding and connection.state < ConnectionState.SUSPECTED:
-                self._listen(connection, now)
+                if (at := connection.latest_activity(now)) > connection.last_activity_at:
+                    self.on_activity(connection, at)
                 if now - connection.last_activity_at >= self._silence_s:
                     quiet.append(connection)
         if late_s > self._silence_s / 2:
@@ -103,7 +96,7 @@ class FailureDetector:
         factor = self._timeout_factor(connections, now)
         return [connection for connection in quiet if connection.is_silent(now, factor)]
 
-    def _restart_timeouts(self, connections: Sequence[NodeConnection], now: float) -> None:
+    def _restart_timeouts(self, connections: Sequence[Link], now: float) -> None:
         """Restart the timeouts after this process was stalled, since responses may be waiting
         unread.
         """
@@ -112,7 +105,7 @@ class FailureDetector:
                 self._restarted.add(connection)
                 connection.last_activity_at = now
 
-    def _timeout_factor(self, connections: Sequence[NodeConnection], now: float) -> float:
+    def _timeout_factor(self, connections: Sequence[Link], now: float) -> float:
         """Return the factor by which to stretch the timeout, given how slow the nodes currently
         are.
         """
@@ -124,6 +117,9 @@ class FailureDetector:
         are_all_quiet = len(quiet) > 1 and all(quiet) and not any(map(_is_free, connections))
         if are_all_quiet or is_overloaded(connections, now):
             return OVERLOAD_FACTOR
+        return self._gap_factor(now)
+
+    def _gap_factor(self, now: float) -> float:
         return max(1.0, GAP_FACTOR * self._recent_gap_s(now) / self._silence_s)
 
     def _recent_gap_s(self, now: float) -> float:
@@ -131,13 +127,13 @@ class FailureDetector:
         return self._gap_s * math.exp2((self._gap_at - now) / GAP_HALF_LIFE_S)
 
 
-def is_overloaded(connections: Sequence[NodeConnection], now: float) -> bool:
+def is_overloaded(connections: Sequence[Link], now: float) -> bool:
     """Return whether several nodes have recently queued or refused this client's operations for
     lack of capacity. A single such node is more likely to be sick.
     """
     return sum(now - each.overloaded_at < _OVERLOAD_MEMORY_S for each in connections) > 1
 
 
-def _is_free(connection: NodeConnection) -> bool:
+def _is_free(connection: Link) -> bool:
     """Return whether a node is ready and has no outstanding requests."""
     return connection.state is ConnectionState.READY and not connection.has_outstanding

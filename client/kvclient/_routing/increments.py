@@ -1,4 +1,4 @@
-"""Combines concurrent increments of a counter into as few writes as possible.
+"""Combines concurrent increments of a counter or a hash's field into as few writes as possible.
 
 Each counter has at most one write in flight. Increments that arrive in the meantime are sent
 together as the next write, so a thousand increments of one counter cost about ten writes. A
@@ -7,6 +7,7 @@ operation is sent for it.
 
 Invariants:
 - Each increment is in at most one carrier that nodes may apply.
+- Combined increments get the numbers that they would have got one after the other.
 - An increment that was sent is uncertain until its carrier is acknowledged.
 - An increment that nodes may have applied stays in the writer's total, so the next acknowledged
   write makes it certain.
@@ -19,8 +20,8 @@ kvproto.policy.counter_writers explains why no increment is counted twice.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from collections.abc import Callable, Hashable, Iterable
+from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
 
 from kvclient._base.clock import HybridClock
 from kvclient._base.key_names import Name
@@ -28,13 +29,14 @@ from kvclient._base.ttl import ExpiresAt, Lifetime
 from kvclient._routing.kinds import COUNTER_TOTAL, INCREMENT
 from kvclient._routing.operation import Operation
 from kvclient._routing.router import Router
+from kvclient._routing.shared_writers import SharedWriters, writers_of
 from kvclient.errors import InvalidRequest, KVError, Uncertain, UnknownKeyspace
 from kvproto.formats.expiry import requested_expiry
 from kvproto.formats.timestamps import LOGICAL_BITS
 from kvproto.policy.counter_writers import CounterWriter, CounterWriters, PendingIncrement
 
 COUNTERS_MAX = 16_384
-"""The maximum number of counters for which a client remembers the running total of its own
+"""The maximum number of counters for which a process remembers the running total of its own
 increments. To increment any other counter, it starts a new total under a new writer id.
 """
 
@@ -47,21 +49,50 @@ _ID_TAKEN = (
 _Subject = TypeVar("_Subject")
 
 
+class Carrier(Operation):
+    """The write that stores a writer's new total."""
+
+    __slots__ = ("added", "ends_total", "original", "request")
+
+    added: int
+    """The sum of the increments that it adds to the total."""
+    ends_total: bool
+    """Set by its sender if the next write must begin a new total."""
+    original: Carrier | None
+    """The carrier that this one sends again."""
+    request: Any
+    """For a field, the request that makes its attempts."""
+
+    def resumed(self) -> Self:
+        """Return an operation that sends this write again, exactly as before."""
+        again = super().resumed()
+        again.added, again.original = self.added, self
+        return again
+
+
 class _Carried(NamedTuple):
     """The write that includes an increment, and the writer whose total that is."""
 
-    carrier: Operation
+    carrier: Carrier
     writer: CounterWriter[Increment]
+    later: int = 0
+    """The sum of the increments that follow this one in the write."""
 
 
 class Increment(Operation):
     """A caller's increment. The arguments are those of `Operation`, and `by` is the amount."""
 
-    __slots__ = ("by", "carried", "original")
+    __slots__ = ("by", "carried", "counter", "is_alone", "original", "sender")
 
     def __init__(self, keyspace: str, key: Name, by: int, *, ttl_ms: Lifetime = 0) -> None:
         super().__init__(keyspace, key, INCREMENT, ttl_ms=ttl_ms)
         self.by = by
+        self.counter: Hashable = None
+        """Identifies the writers that can send it."""
+        self.sender: Sender | None = None
+        """Set if `key` names the field of a hash. The engine sends the writes of a counter."""
+        self.is_alone = False
+        """Whether it must not share a write."""
         self.carried: _Carried | None = None
         """None until the increment is sent."""
         self.original: Increment | None = None
@@ -74,14 +105,14 @@ class Increment(Operation):
         return again
 
 
-class Engine(Protocol):
-    """The part of the engine that the increment queue uses."""
+class Sender(Protocol):
+    """Sends carriers, and returns the results of their increments."""
 
-    def submit(self, operation: Operation, now: float) -> None:
-        """Start an operation."""
+    def submit(self, carrier: Carrier, now: float, /) -> None:
+        """Start a carrier, and notify its waiter at the end."""
 
-    def finish(self, operation: Operation, error: KVError | None = None) -> None:
-        """Finish an operation."""
+    def finish(self, increment: Increment, error: KVError | None = None, /) -> None:
+        """Finish an increment."""
 
 
 class IncrementQueue:
@@ -89,7 +120,7 @@ class IncrementQueue:
 
     def __init__(
         self,
-        engine: Engine,
+        engine: Sender,
         router: Router,
         clock: HybridClock,
         random_bytes: Callable[[int], bytes],
@@ -99,12 +130,20 @@ class IncrementQueue:
         self._clock = clock
         self._random_bytes = random_bytes
         self._writers: CounterWriters[Increment] = CounterWriters(most=COUNTERS_MAX)
-        self._finished: list[CounterWriter[Increment]] = []
-        """The per-counter writers whose combined write has finished, and which may send their next
-        one.
+        """The writers that are busy, or whose last write has failed."""
+        self._shared = SharedWriters(COUNTERS_MAX)
+        self._outdated: list[CounterWriter[Increment]] = []
+        """The writers that must send their write again under a new writer id. The old one has
+        ended, or the nodes have a later write under it that this process never made.
         """
+        self._finished: dict[CounterWriter[Increment], None] = {}
+        """The writers whose write has finished, and which have increments waiting."""
         self._refused: deque[Increment] = deque()
-        """Increments to send again, because their keyspace was dropped and created again."""
+        """Increments to queue again, because a refusal of their write may not concern them."""
+
+    def share_writers(self, scope: Hashable) -> None:
+        """Take turns with the writers of all queues that have the same scope."""
+        self._shared = writers_of(scope, COUNTERS_MAX)
 
     def join(self, increment: Increment, now: float) -> None:
         """Queue a caller's increment. It is sent at once unless its counter has a write in
@@ -119,9 +158,9 @@ class IncrementQueue:
         # topology arrives with the first response.
         scope = increment.generation or -self._router.epoch
         # A total from before a rollback would add the increments that the rollback has undone.
-        writer = self._writers.of(
-            (increment.keyspace, scope, self._router.rollbacks, increment.key)
-        )
+        name = increment.keyspace, increment.key, increment.sender is None
+        increment.counter = name, scope, self._router.rollbacks
+        writer = self._writers.of(increment.counter, self._shared.take)
         writer.waiting.append((increment.by, increment))
         self._send_next(writer, now)
 
@@ -129,17 +168,15 @@ class IncrementQueue:
         """Send the increments that were queued behind a write of the same counter that has now
         finished.
         """
-        while self._refused:
-            self.join(self._refused.popleft(), now)
-        while self._finished:
-            writer = self._finished.pop()
-            if writer.in_flight is not None:
-                # The writer id has ended, or the nodes have a later write under it that this client
-                # never made. Send the increments again under a new writer id.
-                wall_ms = self._clock.wall_ms(now)
-                self._submit(writer, writer.reissue(wall_ms, self._random_bytes), now)
-            elif writer.waiting:
-                self._send_next(writer, now)
+        while self._outdated or self._finished or self._refused:
+            if self._outdated:
+                writer = self._outdated.pop()
+                leaving = writer.reissue(self._clock.wall_ms(now), self._random_bytes)
+                self._submit(writer, leaving, now)
+            elif self._finished:
+                self._send_next(self._finished.popitem()[0], now)
+            else:
+                self.join(self._refused.popleft(), now)
 
     def set_aside(self, increment: Increment, timestamp: int) -> Operation:
         """Give an increment that is in no total a carrier and a writer of its own. Return the
@@ -162,70 +199,80 @@ class IncrementQueue:
     def _resend(self, again: Increment, original: Increment, now: float) -> None:
         """Send the carrier of an uncertain increment once more."""
         assert original.carried is not None
-        carrier, writer = original.carried
+        carrier = original.carried.carrier
         # If the carrier is still in flight, a refusal must no longer remove it from the total.
         carrier.may_have_applied = True
         copy = carrier.resumed()
         copy.session, copy.deadline = again.session, again.deadline
-        copy.waiter = _CarrierWaiter(self._on_resent, (again, writer))
-        self._engine.submit(copy, now)
+        copy.waiter = _CarrierWaiter(self._on_resent, (again, original.carried))
+        (again.sender or self._engine).submit(copy, now)
 
-    def _on_resent(
-        self, subject: tuple[Increment, CounterWriter[Increment]], copy: Operation
-    ) -> None:
-        (again, writer), error = subject, copy.error
+    def _on_resent(self, subject: tuple[Increment, _Carried], copy: Carrier) -> None:
+        (again, (_, writer, later)), error = subject, copy.error
         if not error and copy.latest and not writer.may_have_followed(copy.write_id, copy.latest):
             error = Uncertain(_ID_TAKEN, replies=copy.replies)
-        again.shown = copy.shown
-        self._engine.finish(again, error)
+        again.shown = _own_number(copy, later)
+        (again.sender or self._engine).finish(again, error)
 
     def _send_next(self, writer: CounterWriter[Increment], now: float) -> None:
-        # Drop increments that timed out or were cancelled before being sent.
-        writer.waiting = [(by, each) for by, each in writer.waiting if not each.is_done]
-        if writer.in_flight is not None or not writer.waiting:
+        if writer.in_flight is not None:
             return
-        timeout_ms = 1000 * (max([each.deadline for _, each in writer.waiting]) - now)
-        leaving = writer.next_write(self._clock.wall_ms(now), self._random_bytes, timeout_ms)
-        if leaving is not None:
-            self._submit(writer, leaving, now)
+        # Drop increments that timed out or were cancelled before being sent.
+        writer.waiting = waiting = [(by, each) for by, each in writer.waiting if not each.is_done]
+        if not waiting:
+            return
+        timeout_ms = 1000 * (max([each.deadline for _, each in waiting]) - now)
+        most = next((at or 1 for at, (_, each) in enumerate(waiting) if each.is_alone), None)
+        leaving = writer.next_write(self._clock.wall_ms(now), self._random_bytes, timeout_ms, most)
+        assert leaving is not None
+        self._submit(writer, leaving, now)
 
     def _submit(
         self, writer: CounterWriter[Increment], leaving: PendingIncrement[Increment], now: float
     ) -> None:
-        carrier = _carrier_of(leaving)
+        carrier, later = _carrier_of(leaving), leaving.added
         carrier.waiter = _CarrierWaiter(self._on_finished, writer)
-        carried = _Carried(carrier, writer)
         for increment in leaving.riders:
-            increment.may_have_applied, increment.carried = True, carried
+            later -= increment.by
+            increment.may_have_applied, increment.carried = True, _Carried(carrier, writer, later)
             carrier.deadline = max(carrier.deadline, increment.deadline)
             if increment.ttl_ms != carrier.ttl_ms:
                 lifetimes = carrier.ttl_ms, increment.ttl_ms
                 carrier.ttl_ms = _longest(lifetimes, self._clock.wall_ms(now))
-        self._engine.submit(carrier, now)
+        (leaving.riders[0].sender or self._engine).submit(carrier, now)
 
-    def _on_finished(self, writer: CounterWriter[Increment], carrier: Operation) -> None:
+    def _on_finished(self, writer: CounterWriter[Increment], carrier: Carrier) -> None:
         error = carrier.error
-        self._finished.append(writer)
-        if error is None and carrier.latest:
-            return
-        if isinstance(error, InvalidRequest) and error.outcome != "uncertain":
-            if writer.has_ended_early(error.reason):
-                return
-        elif isinstance(error, UnknownKeyspace) and self._is_for_dropped_keyspace(carrier):
-            for increment in writer.end(may_count=False):
-                increment.may_have_applied = False
-                if not increment.is_done:
-                    self._refused.append(increment)
-            return
         may_count = error is None or error.outcome == "uncertain"
-        for increment in writer.end(may_count=may_count):
-            if increment.is_done and not may_count:
-                # Its caller has got Uncertain, and may yet resolve it.
-                self.set_aside(increment, carrier.timestamp)
-            elif not increment.is_done:
-                increment.seen, increment.shown = carrier.seen, carrier.shown
+        is_invalid = isinstance(error, InvalidRequest) and not may_count
+        if carrier.latest if error is None else is_invalid and writer.has_ended_early(error.reason):
+            self._outdated.append(writer)
+            return
+        riders = writer.end(may_count=may_count)
+        if carrier.ends_total:
+            writer.retire()
+        if writer.waiting:
+            self._finished[writer] = None
+        elif error is None:
+            self._finished.pop(writer, None)
+            self._writers.forget(riders[0].counter)
+            self._shared.give_back(riders[0].counter, writer)
+        may_overflow = is_invalid and riders[0].sender is not None and len(riders) > 1
+        is_dropped = isinstance(error, UnknownKeyspace) and self._is_for_dropped_keyspace(carrier)
+        for increment in riders:
+            assert increment.carried is not None
+            if increment.is_done:
+                if not (may_count or is_dropped):  # Its caller may yet resolve its Uncertain.
+                    self.set_aside(increment, carrier.timestamp)
+            elif may_overflow or is_dropped:
+                increment.may_have_applied, increment.carried = False, None
+                increment.is_alone |= may_overflow
+                self._refused.append(increment)
+            else:
+                increment.seen = carrier.seen
+                increment.shown = _own_number(carrier, increment.carried.later)
                 increment.detail, increment.timestamp = carrier.detail, carrier.timestamp
-                self._engine.finish(increment, error)
+                (increment.sender or self._engine).finish(increment, error)
 
     def _is_for_dropped_keyspace(self, carrier: Operation) -> bool:
         """Return whether the write's keyspace has since been dropped and recreated under the same
@@ -234,12 +281,18 @@ class IncrementQueue:
         return 0 < carrier.generation != self._router.generation_of(carrier.keyspace) > 0
 
 
-def _carrier_of(leaving: PendingIncrement[Increment]) -> Operation:
+def _carrier_of(leaving: PendingIncrement[Increment]) -> Carrier:
     first = leaving.riders[0]
-    carrier = Operation(first.keyspace, first.key, COUNTER_TOTAL, value=leaving.value)
+    carrier = Carrier(first.keyspace, first.key, COUNTER_TOTAL, value=leaving.value)
     carrier.write_id, carrier.generation = leaving.write_id, first.generation
-    carrier.session, carrier.ttl_ms = first.session, first.ttl_ms
+    carrier.session, carrier.ttl_ms, carrier.added = first.session, first.ttl_ms, leaving.added
+    carrier.ends_total, carrier.original, carrier.request = False, None, None
     return carrier
+
+
+def _own_number(carrier: Carrier, later: int) -> bytes:
+    """Return the number that an increment would have got if those in its write had taken turns."""
+    return carrier.shown and b"%d" % (int(carrier.shown) - later)
 
 
 def _longest(lifetimes: Iterable[Lifetime], wall_ms: int) -> Lifetime:
@@ -261,9 +314,7 @@ class _CarrierWaiter(Generic[_Subject]):
 
     __slots__ = ("_on_finished", "_subject")
 
-    def __init__(
-        self, on_finished: Callable[[_Subject, Operation], None], subject: _Subject
-    ) -> None:
+    def __init__(self, on_finished: Callable[[_Subject, Carrier], None], subject: _Subject) -> None:
         self._on_finished, self._subject = on_finished, subject
 
     def done(self) -> bool:

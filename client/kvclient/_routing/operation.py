@@ -16,11 +16,12 @@ takes about 1 us.
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Sequence
 from enum import IntEnum
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 
 from kvclient._base.key_names import Name
 from kvclient._base.tracing import current
@@ -188,9 +189,9 @@ class Operation:
         self.clock_offset_ms = 0
         """For a TTL, the nodes' estimated time minus the event loop's when the expiry was set."""
 
-    def resumed(self) -> Operation:
+    def resumed(self) -> Self:
         """Return an operation that sends this uncertain write again, exactly as before."""
-        again = Operation(
+        again = type(self)(
             self.keyspace, self.key, resumed(self.kind), value=self.value, quorum=self.quorum,
             consistency=self.consistency, flags=self.flags, context=self.context,
             ttl_ms=self.ttl_ms,
@@ -220,9 +221,45 @@ _BUSY_GROUP = 8
 _TARGET_LATENCY_S = 0.5
 _LATENCY_WINDOW = 8
 """The number of responses over which a connection's moving average of latency is taken."""
+MAX_TIMEOUT_FACTOR = 5.0
+"""The largest factor by which the configured failure timeout is stretched."""
 
 
-class NodeConnection:
+class Link(ABC):
+    """What the failure detector knows of one stream to a node."""
+
+    __slots__ = ("bounds", "is_remote", "last_activity_at", "overloaded_at", "state", "waiting")
+
+    def __init__(self, bounds: Bounds) -> None:
+        self.bounds = bounds
+        """The client's bounds, with longer failure timeouts if the node is remote."""
+        self.is_remote = False
+        """Whether the node is outside the region in which the client runs."""
+        self.state = ConnectionState.IDLE
+        self.last_activity_at = 0.0
+        self.waiting = 0
+        """The number of operations that the node last reported as queued and not started."""
+        self.overloaded_at = -math.inf
+        """When the node last reported a queue, or refused an operation for lack of capacity."""
+
+    @property
+    @abstractmethod
+    def has_outstanding(self) -> bool:
+        """Whether the node owes a response."""
+
+    @abstractmethod
+    def latest_activity(self, now: float) -> float:
+        """Return the time of the latest partial transfer that shows the node to be alive."""
+
+    def is_silent(self, now: float, factor: float = 1.0) -> bool:
+        """Return whether the node has outstanding requests and has sent nothing for too long."""
+        return (
+            self.has_outstanding
+            and now - self.last_activity_at >= self.bounds.silence_ms / 1000 * factor
+        )
+
+
+class NodeConnection(Link):
     """The client's state for one node: its queued and its unanswered operations.
 
     `wake` is called when an operation is queued, and the stream's writer then calls
@@ -235,29 +272,23 @@ class NodeConnection:
         "_sent",
         "address",
         "answer_ms",
-        "bounds",
         "bulk",
         "dial",
         "digests_from",
         "has_bulk_stream",
-        "is_remote",
-        "last_activity_at",
         "limit",
         "listen",
         "main_stream_at",
         "node",
         "number",
         "outbox",
-        "overloaded_at",
         "partners",
         "queued_at",
         "region",
         "request_region",
-        "state",
         "supports_digests",
         "suspected_at",
         "unanswered",
-        "waiting",
         "wake",
         "wake_bulk",
         "why_down",
@@ -275,6 +306,7 @@ class NodeConnection:
         listen: Callable[[float], tuple[float, float]] = lambda _: (0.0, 0.0),
         bounds: Bounds = BOUNDS,
     ) -> None:
+        super().__init__(bounds)
         self.node = node
         self.number = number
         self.address = address
@@ -282,7 +314,6 @@ class NodeConnection:
         self.wake_bulk = wake_bulk or wake
         self.dial = dial
         self.listen = listen
-        self.state = ConnectionState.IDLE
         self.why_down = UNREACHED
         """Why the last stream to the node ended."""
         self.outbox: list[Operation] = []
@@ -308,26 +339,17 @@ class NodeConnection:
         self.queued_at = 0.0
         self.answer_ms = 0.0
         """The moving average of the node's response latency, in milliseconds."""
-        self.last_activity_at = 0.0
         self.main_stream_at = 0.0
         """The time since which small operations have waited without any sign of life on the main
         stream: the node's last activity there, or the last moment at which none was outstanding.
         """
         self.suspected_at = 0.0
-        self.waiting = 0
-        """The number of operations that the node last reported as queued and not started."""
-        self.overloaded_at = -math.inf
-        """When the node last reported a queue, or refused an operation for lack of capacity."""
         self.supports_digests = False
         """Whether the node supports digest reads. It is not asked for digests before the time
         `digests_from`.
         """
         self.digests_from = 0.0
-        self.bounds = bounds
-        """The client's bounds, with longer failure timeouts if the node is remote."""
         self.region = ""
-        self.is_remote = False
-        """Whether the node is outside the region in which the client runs."""
         self.request_region = ""
         """The region that frames to this node name; empty in a cluster with one region."""
 
@@ -497,12 +519,16 @@ class NodeConnection:
             self._bulk_ids &= self.unanswered.keys()
         return len(self.unanswered) - len(self._bulk_ids)
 
-    def is_silent(self, now: float, factor: float = 1.0) -> bool:
-        """Return whether the node has outstanding requests and has sent nothing for too long."""
-        return (
-            self.has_outstanding
-            and now - self.last_activity_at >= self.bounds.silence_ms / 1000 * factor
-        )
+    def latest_activity(self, now: float) -> float:
+        """Return the time of the latest partial transfer that shows the node to be alive."""
+        main_at, bulk_at = self.listen(now)
+        self.main_stream_at = max(self.main_stream_at, main_at)
+        if self.has_outstanding_small:
+            # Progress on the stream for large values counts only for a limited time: a stopped
+            # node's kernel can keep that stream moving while small operations go unanswered.
+            most_s = self.bounds.silence_ms / 1000 * MAX_TIMEOUT_FACTOR
+            bulk_at = min(bulk_at, self.main_stream_at + most_s)
+        return max(main_at, bulk_at)
 
     def check(self) -> None:
         """Assert the invariants of the connection."""

@@ -97,12 +97,11 @@ class CallStream(Generic[ResponseT]):
         self._method, self._tls, self._cluster_id = method, tls, cluster_id
         self._loop = asyncio.get_running_loop()
         self.is_retry, self.opened_at = is_retry, self._loop.time()
-        self.greeted_at = self.opened_at
         self._wire: ClientEnd | None = None
         self.is_ready = False
         """Whether the stream is connected, and the node has answered any greeting."""
         self._is_leaving = False
-        """Whether the node has asked the client to close the stream once it has its responses."""
+        """Whether the stream is closed as soon as its calls have ended."""
         self._waiting: dict[int, asyncio.Future[ResponseT | KVError]] = {}
         self._unsent: dict[int, bytes] = {}
         self._has_unsent = asyncio.Event()
@@ -124,8 +123,8 @@ class CallStream(Generic[ResponseT]):
 
     @property
     def received_at(self) -> float:
-        """When the node last sent any bytes, as a time of the event loop."""
-        return 0.0 if self._wire is None else self._wire.received_at
+        """When the node last sent any bytes, as a time of the event loop; 0 until `is_ready`."""
+        return self._wire.received_at if self._wire is not None and self.is_ready else 0.0
 
     def call(
         self,
@@ -193,15 +192,18 @@ class CallStream(Generic[ResponseT]):
     def _on_message(self, response: ResponseT) -> None:
         """Look at a message before it is handled. The first may be the answer to the greeting."""
 
-    def _on_ready(self) -> None:
+    def _on_ready(self, wire: ClientEnd) -> None:
         """Note that the stream has become ready."""
+
+    def _leave(self) -> None:
+        self._is_leaving = True
+        if not self._waiting:
+            self.task.cancel()
 
     def _on_response(self, data: bytes) -> None:
         self._on_message(response := self._method.parse(data))
         if _is_closing(response):
-            self._is_leaving = True
-            if not self._waiting:
-                self.task.cancel()
+            self._leave()
         elif (answer := self._waiting.pop(response.id, None)) is not None and not answer.done():
             if not response.HasField("failure"):
                 answer.set_result(response)
@@ -220,7 +222,7 @@ class CallStream(Generic[ResponseT]):
                 if self._method.greeting:
                     await self._greet(stream, self._method.greeting(self._cluster_id))
                 self.is_ready = True
-                self._on_ready()
+                self._on_ready(stream)
                 writer = asyncio.create_task(self._write(stream))
                 try:
                     await stream.read_each(self._on_response)
@@ -234,7 +236,6 @@ class CallStream(Generic[ResponseT]):
 
     async def _greet(self, stream: ClientEnd, greeting: bytes) -> None:
         """Wait until the node has answered the greeting, or raise StreamEnded."""
-        self.greeted_at = self._loop.time()
         await stream.write(greeting)
         if (data := await stream.read()) is None:
             raise StreamEnded(*_NODE_CLOSED)

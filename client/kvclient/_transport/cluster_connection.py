@@ -86,7 +86,6 @@ class ClusterConnection:
         self.unary = UnaryCaller(tls)
         self.pages = CallStreams(SCANS, tls)
         self.feeds = CallStreams(FEEDS, tls)
-        self.commands = CommandAttempts(self, lambda: self.unary.round_trip_s)
         self._tasks: set[asyncio.Task[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._next_hint_poll_at = self._next_loss_warning_at = 0.0
@@ -107,6 +106,7 @@ class ClusterConnection:
             slept_s=partial(slept_s, self._loop),
             bounds=bounds,
         )
+        self.commands = CommandAttempts(self)
         self.rejection = Rejection(self.engine)
         self.monitor = RegionMonitor(self.engine, self.unary, bounds, self._move_to)
         self._regions = regions
@@ -153,6 +153,9 @@ class ClusterConnection:
         self._regions = self._regions._replace(region=own_region(self._regions, known, of_seeds))
         self.engine.router.move_to(own := self._regions.region)
         is_seed_near = any(x.id == status.node and x.region == own for x in known.members)
+        # After the seed has restarted, the cluster may have been rolled back to earlier totals.
+        scope = os.getpid(), known.cluster_id, status.node, status.incarnation
+        self.engine.increments.share_writers(scope)
         # The seed does not trust its own clock, so get the time from another node.
         if not status.hlc:
             others = [each.address for each in topology.members if each.address != address]
@@ -542,7 +545,7 @@ class ClusterConnection:
         """Start connecting to a node, unless that has begun already."""
         self._streams[connection.number].dial()
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a coroutine in a task that is cancelled when the client closes."""
         task = self._loop.create_task(work)
         self._tasks.add(task)

@@ -10,25 +10,22 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Coroutine, Iterable
 from contextlib import suppress
 from typing import Any, Protocol
 
+from kvclient._routing.command_links import End
 from kvclient._routing.engine import Engine
-from kvclient._routing.increments import COUNTERS_MAX
 from kvclient._routing.operation import ConnectionState
-from kvclient._transport.command_streams import CommandStream, CommandStreams, End, Patience
-from kvclient.bounds import Bounds
+from kvclient._transport.command_streams import CommandStream, CommandStreams
 from kvclient.errors import KVError
 from kvproto import kv_pb2 as pb
 from kvproto.formats.timestamps import LOGICAL_BITS
-from kvproto.policy.counter_writers import CounterWriters
 from kvproto.transport.status import StreamEnded
 from kvproto.transport.tls import TLS
 
 _CONFIRM_S = 20.0
 """How long a confirmation is repeated. By default, a claim stays for 30 seconds."""
-_CONFIRM_PAUSE_S = 0.05
 _CONFIRMED_MAX = 256
 """Pops share a confirmation as long as it has at most this many items."""
 _CLOSE_S = 2.0
@@ -45,7 +42,6 @@ class Owner(Protocol):
     """The interface that the attempts need from the cluster connection that owns them."""
 
     engine: Engine
-    bounds: Bounds
     tls: TLS | None
 
     @property
@@ -62,17 +58,10 @@ class Owner(Protocol):
 class CommandAttempts:
     """The command streams of one cluster connection, and the state that its calls share."""
 
-    def __init__(self, cluster: Owner, round_trip_s: Callable[[], float] = float) -> None:
+    def __init__(self, cluster: Owner) -> None:
         self._cluster, self._loop = cluster, asyncio.get_running_loop()
-        self.streams = CommandStreams(
-            cluster.tls,
-            silence_s=self._silence_s,
-            max_skew_ms=lambda: cluster.engine.clock.max_skew_ms,
-            on_unwanted=self.give_back,
-            round_trip_s=round_trip_s,
-        )
-        self.field_writers: CounterWriters[Any] = CounterWriters(most=COUNTERS_MAX)
-        """The running totals of this client's increments of hashes' fields."""
+        self._clock = cluster.engine.clock
+        self.streams = CommandStreams(cluster.engine, cluster.tls, self.give_back)
         self._abandoned: dict[tuple[str, bytes], End] = {}
         """By keyspace and key, the end of the abandoned attempts, until it has passed."""
         self._received: dict[tuple[CommandStream, str, bytes], list[pb.PopClaims]] = {}
@@ -96,10 +85,6 @@ class CommandAttempts:
         request.epoch = router.keyspace_epoch(request.keyspace)
         request.region = router.region if router.is_multi_region else ""
 
-    def _silence_s(self, address: str) -> float:
-        known = (x.bounds for x in self._cluster.engine.connections if x.address == address)
-        return next(known, self._cluster.bounds).silence_ms / 1_000
-
     # ---- attempts that got no response ----
 
     def abandon(self, keyspace: str, keys: list[bytes], end: End) -> None:
@@ -110,37 +95,32 @@ class CommandAttempts:
         self._loop.call_at(end.at, self._forget, keyspace, keys, end)
 
     def _forget(self, keyspace: str, keys: list[bytes], end: End) -> None:
-        self.follow(end)
+        self._clock.tick(self._loop.time(), above=end.until)
         for key in keys:
             if self._abandoned.get((keyspace, key), end).at <= end.at:
                 self._abandoned.pop((keyspace, key), None)
 
-    async def outlast(self, keyspace: str, keys: Iterable[bytes], deadline: float) -> None:
-        """Make the next write follow the abandoned attempts on some keys.
+    async def outlast(self, keyspace: str, keys: Iterable[bytes], deadline: float) -> int:
+        """Return the end of the abandoned attempts on some keys, which a write must follow.
 
-        That moves the nodes' clocks up to their end, so this waits for the end if there is time.
+        That moves the nodes' clocks up to the end, so this waits for it if there is time.
         """
         if not self._abandoned:
-            return
+            return 0
         ends = [self._abandoned[keyspace, x] for x in keys if (keyspace, x) in self._abandoned]
         if ends:
             now = self._loop.time()
             await self._cluster.pause(min(max(x.at for x in ends) - now, (deadline - now) / 2))
-            self.follow(max(ends))
+        return max(ends, default=End()).until
 
     def fence(self, keyspace: str, keys: list[bytes]) -> int:
         """Return a timestamp between the writes of some keys so far and this client's next one."""
         now = self._loop.time()
         known = [self._abandoned.get((keyspace, key), End()) for key in keys]
-        until = max(self._cluster.engine.clock.tick(now), self.streams.after, max(known).until)
+        until = max(self._clock.latest(now), max(known).until)
         until |= (1 << LOGICAL_BITS) - 1  # A delete covers its whole millisecond.
         self.abandon(keyspace, keys, End(until, now + 0.001))
         return until
-
-    def follow(self, end: End) -> None:
-        """Give all later writes of this client timestamps after an attempt's end."""
-        self.streams.after = max(self.streams.after, end.until)
-        self._cluster.engine.clock.tick(self._loop.time(), above=end.until)
 
     # ---- pop claims ----
 
@@ -169,7 +149,7 @@ class CommandAttempts:
                 if not stream.is_over:
                     self.address_request(request)
                     deadline = self._loop.time() + _CONFIRM_S
-                    first = stream.attempt(request, deadline, Patience.REPEATABLE)
+                    first = stream.attempt(request, deadline)
                 self._end_claims(request, key, first)
             if not stream.is_over:
                 stream.flush()
@@ -190,7 +170,7 @@ class CommandAttempts:
         task.add_done_callback(self._confirmations.discard)
 
     async def _repeat(self, request: pb.CommandsRequest, key: bytes, first: Answer | None) -> None:
-        deadline = self._loop.time() + _CONFIRM_S
+        deadline, rounds = self._loop.time() + _CONFIRM_S, 0
         with suppress(StreamEnded):
             if first is not None and _is_done(await first):
                 return
@@ -199,7 +179,8 @@ class CommandAttempts:
                 with suppress(StreamEnded):
                     if await self._try(self.streams.stream_to(address), request, deadline):
                         return
-            await self._cluster.pause(_CONFIRM_PAUSE_S)
+            rounds += 1
+            await self._cluster.pause(self._cluster.engine.backoff_s(rounds))
         log.warning(
             "pop_not_confirmed: pop_in_doubt applies to the item",
             extra={"keyspace": request.keyspace},
@@ -208,12 +189,10 @@ class CommandAttempts:
     async def _try(
         self, stream: CommandStream, request: pb.CommandsRequest, deadline: float
     ) -> bool:
-        if not stream.is_ready:
-            await stream.require_response(deadline, 0)
+        if not stream.is_usable:
+            await stream.require_response(deadline)
         self.address_request(request)
-        return stream.ends_attempts and _is_done(
-            await stream.attempt(request, deadline, Patience.REPEATABLE)
-        )
+        return stream.ends_attempts and _is_done(await stream.attempt(request, deadline))
 
 
 def _is_done(response: pb.CommandsResponse | KVError) -> bool:

@@ -237,8 +237,6 @@ class UnaryCaller:
     def __init__(self, tls: TLS | None) -> None:
         """Use the credentials `tls`, or plaintext if it is None."""
         self.tls = tls
-        self.round_trip_s = 0.0
-        """The round trip to the nearest node, judging by the quickest call so far."""
         self.cluster_id = b""
         """The cluster's id. Once known, it is sent with each call, so that a node of another
         cluster refuses the call.
@@ -280,8 +278,7 @@ class UnaryCaller:
         return await self._send(address, f"/kvnode.v1.Cluster/{method}", b"", timeout_s)
 
     async def _send(self, address: str, path: str, data: bytes, timeout_s: float) -> bytes:
-        began = (loop := asyncio.get_running_loop()).time()
-        response = await call_unary(
+        return await call_unary(
             address,
             path,
             data,
@@ -290,9 +287,6 @@ class UnaryCaller:
             cluster_id=self.cluster_id,
             includes_lookup=True,
         )
-        taken_s = (loop.time() - began) / 2  # The call has also opened a connection.
-        self.round_trip_s = min(self.round_trip_s or taken_s, taken_s)
-        return response
 
     async def statuses(self, addresses: Sequence[str], timeout_s: float) -> dict[str, pb.Status]:
         """Return the status of each node that reports one in time, by address."""

@@ -200,7 +200,7 @@ class Driver:
             batch.requests[start : start + FRAME_OPERATIONS_MAX],
             batch.caller,
             partial(self._on_response, batch, start),
-            is_given_up=partial(batch.is_given_up, start),
+            partial(batch.is_given_up, start),
         )
 
     def _on_response(self, batch: _Batch, start: int, position: int, response: Response) -> None:

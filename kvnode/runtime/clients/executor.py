@@ -140,10 +140,10 @@ class Executor:
         requests: Sequence[Request],
         caller: Caller,
         on_response: OnResponse,
+        is_given_up: Callable[[int], bool] = lambda _: False,
         *,
         timeout_ms: int = 0,
         require_all_valid: bool = False,
-        is_given_up: Callable[[int], bool] = lambda _: False,
     ) -> Execution:
         """Start a batch of requests, and report each result as soon as it is known.
 
@@ -157,10 +157,10 @@ class Executor:
                 a `Failure`, or else a `GetResult` for a read, a `WriteResult` for a write, a
                 `Decision` for a conditional call and a `ScanResult` for a scan. The failure of a
                 conditional write that may have taken effect is an `UnresolvedWrite`.
+            is_given_up: Returns whether the caller of the request at a position has given up.
             timeout_ms: The time for the whole batch. 0 means the node's default.
             require_all_valid: If any request is invalid or not permitted, run none of them, and
                 report that failure for each.
-            is_given_up: Returns whether the caller of the request at a position has given up.
         """
         token = CALLER.set(caller.principal)
         try:

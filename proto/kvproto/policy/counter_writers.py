@@ -16,8 +16,7 @@ The first 27 bits of an id are minutes since 1970, and the other 37 a fraction o
 id ends a day after that time. A writer gets a shorter life by backdating its id, which nodes of
 every release accept.
 
-The writes are sent by kvclient._routing.increments, kvclient._calls.field_increments and
-kvnode.runtime.clients.increments.
+The writes are sent by kvclient._routing.increments and kvnode.runtime.clients.increments.
 """
 
 from __future__ import annotations
@@ -100,9 +99,13 @@ class CounterWriter(Generic[Rider]):
         return self.in_flight is None and not self.waiting
 
     def next_write(
-        self, now_ms: int, random_bytes: Callable[[int], bytes], timeout_ms: float = 0
+        self,
+        now_ms: int,
+        random_bytes: Callable[[int], bytes],
+        timeout_ms: float = 0,
+        most: int | None = None,
     ) -> PendingIncrement[Rider] | None:
-        """Combine the waiting increments into the next write, and return that write.
+        """Combine the waiting increments, or the first `most`, into the next write, and return it.
 
         Return None if a write is already in flight, or if no increment is waiting. The write's id
         stays valid during `timeout_ms`, for which the write may be retried.
@@ -110,7 +113,7 @@ class CounterWriter(Generic[Rider]):
         if self.in_flight is not None or not self.waiting:
             return None
         added = count = 0
-        for by, _ in self.waiting:
+        for by, _ in self.waiting[:most]:
             if count and abs(added + by) > TOTAL_MAX:
                 break  # The sum would not fit in a total, so the rest waits for the next write.
             added, count = added + by, count + 1
@@ -184,7 +187,7 @@ class CounterWriter(Generic[Rider]):
 
 
 class CounterWriters(Generic[Rider]):
-    """The counter writers of one process, one per counter.
+    """The counter writers of one client or node, one per counter.
 
     When there are more than `most`, the least recently used idle writer is dropped.
     """
@@ -195,9 +198,17 @@ class CounterWriters(Generic[Rider]):
         self._most = most
         self._of: dict[Hashable, CounterWriter[Rider]] = {}
 
-    def of(self, counter: Hashable) -> CounterWriter[Rider]:
-        """Return the writer of a counter, creating it if necessary."""
-        writer = self._of.pop(counter, None) or CounterWriter()
+    def forget(self, counter: Hashable) -> None:
+        """Drop the writer of a counter."""
+        self._of.pop(counter, None)
+
+    def of(
+        self,
+        counter: Hashable,
+        obtain: Callable[[Hashable], CounterWriter[Rider]] = lambda _: CounterWriter(),
+    ) -> CounterWriter[Rider]:
+        """Return the writer of a counter. If there is none, `obtain` provides one."""
+        writer = self._of.pop(counter, None) or obtain(counter)
         self._of[counter] = writer
         if len(self._of) > self._most:
             idle = next((name for name, each in self._of.items() if each.is_idle), None)

@@ -74,6 +74,8 @@ class Stream(asyncio.Protocol):
         self._handle: Callable[[bytes], object]
         self._handler_error: Exception | None = None
         self._quiet_s = quiet_s
+        self.on_silence: Callable[[], None] | None = None
+        """If set, it is called instead of disconnecting a peer that does not answer pings."""
         self.received_at = 0.0
         """The loop time at which data was last received, even part of a message."""
         self._pinged_at = 0.0
@@ -359,8 +361,10 @@ class Stream(asyncio.Protocol):
         wait_s = self.received_at + self._quiet_s - now
         if wait_s <= 0:
             if self._pinged_at > self.received_at and not self._is_paused:
-                self._lose(Status(Code.UNAVAILABLE, "the peer does not answer pings"))
-                return
+                if self.on_silence is None:
+                    self._lose(Status(Code.UNAVAILABLE, "the peer does not answer pings"))
+                    return
+                self.on_silence()
             # While reading is paused we cannot see the reply, but the ping still shows the peer
             # that this end is alive.
             self._pinged_at = now

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvclient._calls.field_increments import _Carrier
+from kvclient._calls.field_increments import _Total
 from kvclient._calls.pipeline import Pipeline
 from kvclient._transport.command_attempts import CommandAttempts
 from kvnode.redis.server.grpc_streams import _CommandStream
@@ -62,7 +62,7 @@ def _no_total() -> Sequence[Place]:
     def describe(self, attempt, began):
         attempt.number = self._attempts
 
-    return [(_Carrier, "_describe", describe), (_Carrier, "_is_repeatable", lambda *_: True)]
+    return [(_Total, "_describe", describe), (_Total, "_is_repeatable", lambda *_: True)]
 
 
 @mutant("a typed call is not retried", breaks="17-calls-succeed")

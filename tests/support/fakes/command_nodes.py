@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import selectors
+from random import Random
 from types import SimpleNamespace
 from unittest.mock import patch
 
-from kvclient import Bounds
-from kvclient._base.clock import HybridClock
 from kvclient._calls.commands import request_of
 from kvclient._calls.pipeline import Pipeline
-from kvclient._routing.operation import ConnectionState
-from kvclient._transport import call_streams, command_streams
+from kvclient._routing.engine import Engine
+from kvclient._routing.operation import NodeConnection
+from kvclient._transport import call_streams
 from kvclient._transport.command_attempts import CommandAttempts
+from kvclient.bounds import BOUNDS
 from kvproto import kv_pb2 as pb
 from kvproto.formats.timestamps import LOGICAL_BITS
 from kvproto.transport.status import Code, StreamEnded
@@ -57,6 +58,7 @@ class Node:
         self.answer, self.run_s, self.round_trip_s = answer, run_s, round_trip_s
         self.is_old, self.fields = is_old, fields
         self.is_frozen = False
+        self._unread = []
         self.messages = []
         self.received_at = 0.0
 
@@ -82,10 +84,21 @@ class Node:
 
     def write_nowait(self, data):
         self.messages.append(request := pb.CommandsRequest.FromString(data))
+        self._read(request)
+
+    def resume(self):
+        """End a freeze, and handle the messages that have arrived during it."""
+        self.is_frozen, unread, self._unread = False, self._unread, []
+        for request in unread:
+            self._read(request)
+
+    def _read(self, request):
         later = asyncio.get_running_loop().call_later
-        if self.is_frozen or request.cancel:
+        if request.cancel:
             return
-        if not request.commands:
+        if self.is_frozen:
+            self._unread.append(request)
+        elif not request.commands:
             later(self.round_trip_s, self._respond, {"id": request.id})
         elif self.answer == DIES:
             self._responses.put_nowait(None)
@@ -118,26 +131,25 @@ class Node:
 class Connection:
     """The parts of a `ClusterConnection` that pipelines use. The nodes are tried in their order."""
 
-    is_closed, tls, bounds = False, None, Bounds()
+    is_closed, tls = False, None
     pause, spawn = staticmethod(asyncio.sleep), staticmethod(asyncio.ensure_future)
 
-    def __init__(self, count):
-        members = [
-            SimpleNamespace(address=str(number), id=f"n{number}", state=ConnectionState.READY)
-            for number in range(count)
+    def __init__(self, count, bounds):
+        loop = asyncio.get_running_loop()
+        self.time, self.closed, self.bounds = loop.time, loop.create_future(), bounds
+        self.engine = engine = Engine(
+            session=None, rng=Random(1), random_bytes=Random(1).randbytes, alarm=None,
+            suspect=None, bounds=bounds,
+        )  # fmt: skip
+        engine.connections = nodes = [
+            NodeConnection(f"n{n}", number=n, address=str(n), wake=None, dial=None, bounds=bounds)
+            for n in range(count)
         ]
-        router = SimpleNamespace(
-            keyspace_epoch=lambda _: 0,
-            consistency="",
-            is_multi_region=False,
-            slow=(),
-            coordinators=lambda *_: members,
-            partition=lambda *_: 0,
-        )
-        self.time = asyncio.get_running_loop().time
-        clock, now_ms = HybridClock(), _EPOCH_MS + int(1_000 * self.time())
-        clock.observe(now_ms << LOGICAL_BITS, now_ms, self.time())
-        self.engine = SimpleNamespace(router=router, clock=clock, connections=())
+        engine.router.coordinators, engine.router.partition = lambda *_: nodes, lambda *_: 0
+        engine.router.keyspace_epoch = engine.router.generation_of = lambda _: 0
+        now_ms = _EPOCH_MS + int(1_000 * self.time())
+        engine.clock.observe(now_ms << LOGICAL_BITS, now_ms, self.time())
+        members = [SimpleNamespace(address=each.address, id=each.node) for each in nodes]
         self.monitor, self.topology = SimpleNamespace(), SimpleNamespace(members=members)
         self.commands = CommandAttempts(self)
 
@@ -150,20 +162,19 @@ class Connection:
         return await Pipeline(request, repeat_writes=repeat_writes).run(self, timeout_s)
 
 
-def on_nodes(nodes, test):
+def on_nodes(nodes, test, bounds=BOUNDS):
     """Return the result of `await test(connection)`, and the virtual seconds that it took."""
 
     async def dial(address, *_, **__):
         return nodes[int(address)].connect()
 
     async def main():
-        connection = Connection(len(nodes))
+        connection = Connection(len(nodes), bounds)
         began = connection.time()
         return await test(connection), connection.time() - began
 
     with (
         patch.object(call_streams, "dial", dial),
-        patch.object(command_streams, "since_boot", lambda: asyncio.get_running_loop().time()),
         asyncio.Runner(loop_factory=_SkippingLoop) as runner,
     ):
         return runner.run(main())

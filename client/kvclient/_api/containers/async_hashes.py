@@ -184,7 +184,7 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
             )
         pipeline = self._pipeline(("HINCRBY", *words), ttl=ttl)
         if abs(by) <= TOTAL_MAX:
-            pipeline = FieldIncrement(pipeline.request)
+            pipeline = FieldIncrement(pipeline.request, ttl)
         return await self._complete(pipeline, only_reply, timeout)
 
     async def discard(self, *fields: Key, ttl: TTL = None, timeout: float | None = None) -> int:

@@ -181,7 +181,7 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
             return self._write("HINCRBYFLOAT", *words, convert=float, ttl=ttl, timeout=timeout)
         pipeline = self._pipeline(("HINCRBY", *words), ttl=ttl)
         if abs(by) <= TOTAL_MAX:
-            pipeline = FieldIncrement(pipeline.request)
+            pipeline = FieldIncrement(pipeline.request, ttl)
         return self._complete(pipeline, only_reply, timeout)
 
     def discard(self, *fields: Key, ttl: TTL = None, timeout: float | None = None) -> int:

@@ -6,6 +6,8 @@ from itertools import pairwise
 import pytest
 
 import kvclient
+from kvclient._calls.commands import request_of
+from kvclient._calls.pipeline import Pipeline
 from kvproto import kv_pb2 as pb
 from kvproto.formats.reasons import Reason
 from kvproto.formats.timestamps import ms_of_hlc
@@ -53,11 +55,10 @@ def test_a_slow_or_distant_node_that_responds_keeps_its_calls(slowness):
 
 def test_a_patient_client_extends_an_attempt_before_the_limit_of_its_allowance():
     async def test(connection):
-        connection.bounds = kvclient.Bounds(silence_ms=600_000)
         return await connection.run("DEL k", timeout_s=200)
 
     slow = Node(ONE, run_s=100)
-    assert on_nodes([slow], test)[0] == [1]
+    assert on_nodes([slow], test, kvclient.Bounds(silence_ms=600_000))[0] == [1]
     ends = [ms_of_hlc(each.until) for each in slow.messages if each.until]
     assert len(ends) > 3 and all(b - a < 30_000 for a, b in pairwise(ends))
 
@@ -90,11 +91,54 @@ def test_a_push_is_not_entrusted_to_a_node_that_froze_before_the_call():
     assert (result, len(frozen.requests), len(other.requests), seconds < 2) == ([1], 1, 1, True)
 
 
-def test_a_push_whose_node_freezes_is_uncertain_and_the_error_says_what_to_do():
+def test_a_push_whose_node_stays_frozen_is_uncertain_at_its_deadline():
     _, other = nodes = Node(FREEZES), Node(ONE)
-    error, seconds = run(nodes, "RPUSH k a")
-    assert (type(error), other.requests, seconds < 1) == (kvclient.Uncertain, [], True)
+    error, seconds = run(nodes, "RPUSH k a", timeout_s=20)
+    assert (type(error), other.requests, round(seconds)) == (kvclient.Uncertain, [], 20)
     assert "read the key" in str(error)
+
+
+@pytest.mark.parametrize("pause_s", [0.5, 1.5, 3, 15])
+def test_a_push_waits_for_its_paused_node_while_other_calls_leave_it(pause_s):
+    async def test(connection):
+        await connection.run("LLEN k")
+        paused.is_frozen, began = True, connection.time()
+        asyncio.get_running_loop().call_later(pause_s + 0.2, paused.resume)
+        pushing = asyncio.ensure_future(connection.run("RPUSH k a", timeout_s=20))
+        assert await connection.run("LLEN k") == await connection.run("RPUSH k b") == [1]
+        assert connection.time() - began < 0.7
+        return await pushing
+
+    paused, other = nodes = Node(ONE), Node(ONE)
+    assert on_nodes(nodes, test)[0] == [1]
+    assert [each.commands[0].arguments[-1] for each in other.requests] == [b"k", b"b"]
+
+
+def test_a_pause_does_not_slow_down_the_detection_of_the_next_one():
+    async def test(connection):
+        waits = []
+        for _ in range(3):
+            await connection.run("LLEN k")
+            paused.is_frozen, began = True, connection.time()
+            await connection.run("DEL k")
+            waits.append(connection.time() - began)
+            await asyncio.sleep(1)
+            paused.resume()
+            await asyncio.sleep(0.1)
+        return waits
+
+    paused, _ = nodes = Node(ONE), Node(ONE)
+    assert all(0.4 <= each < 0.6 for each in on_nodes(nodes, test)[0])
+
+
+def test_a_blocking_call_that_cannot_be_repeated_waits_for_a_frozen_node_for_its_timeout():
+    async def test(connection):
+        pipeline = Pipeline(request_of("default", [("BZPOPMIN", "k", 60)]), repeat_writes=True)
+        pipeline.response_timeout_s = 5
+        return await pipeline.run(connection, 65)
+
+    (error,), seconds = on_nodes([Node(FREEZES), Node(ONE)], test)
+    assert (type(error), round(seconds)) == (kvclient.Uncertain, 5)
 
 
 def test_a_pop_is_confirmed_before_it_returns_and_again_elsewhere_if_its_node_freezes():

@@ -38,7 +38,7 @@ def test_increments_queued_behind_a_write_are_sent_as_one(bench: Bench) -> None:
     second = leaving(bench)
     assert (carrier.value, second.value) == (b"5", b"8")
     answer(bench, second, b"8")
-    assert [each.shown for each in others] == [b"8", b"8"]
+    assert [each.shown for each in others] == [b"6", b"8"]
 
 
 def test_increments_of_different_counters_are_sent_concurrently(bench: Bench) -> None:
