@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 import kvclient
+from kvclient.testing import Cluster
 from tests.support.processes.nodes import Nodes
 
 pytestmark = pytest.mark.slow
@@ -58,3 +59,43 @@ async def counting(nodes: Nodes) -> int:
     ):
         await asyncio.gather(read(one), *(work((one, other)[at % 2]) for at in range(_WORKERS)))
     return done
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(3, links=False) as started:
+        yield started
+
+
+def test_concurrent_increments_each_get_their_own_number(cluster) -> None:
+    async def numbers():
+        async with kvclient.AsyncClient(cluster.seeds, timeout=30) as db:
+            calls = [db.incr("calls", ttl=60) for _ in range(150)]
+            calls += [db.hash("totals").incr("calls", ttl=60 + at % 2) for at in range(150)]
+            return await asyncio.gather(*calls)
+
+    assert asyncio.run(numbers()) == [*range(1, 151)] * 2
+
+
+def test_only_the_increments_of_a_field_that_overflow_fail(cluster) -> None:
+    async def results():
+        async with kvclient.AsyncClient(cluster.seeds, timeout=30) as db:
+            await db.hash("large").put("n", b"%d" % (top - 3))
+            calls = [db.hash("large").incr("n") for _ in range(6)]
+            return await asyncio.gather(*calls, return_exceptions=True)
+
+    top = (1 << 63) - 1
+    found = asyncio.run(results())
+    assert found[:3] == [top - 2, top - 1, top]
+    assert [type(each) for each in found[3:]] == [kvclient.InvalidRequest] * 3
+
+
+def test_short_lived_clients_do_not_make_a_counter_larger(cluster) -> None:
+    def count():
+        with kvclient.Client(cluster.node("n1").address, timeout=30) as db:
+            numbers = db.incr("short"), db.hash("shorts").incr("n")
+            return numbers, len(db.get_record("short").context)
+
+    (first, size), *_, (last, later_size) = [count() for _ in range(40)]
+    assert (first, last) == ((1, 1), (40, 40))
+    assert later_size < 3 * size

@@ -7,9 +7,11 @@ from dataclasses import replace
 import pytest
 
 from kvclient._routing.increments import Increment
+from kvclient._routing.kinds import GET
 from kvclient._routing.operation import Operation
 from kvclient._routing.retry import Code, Refusal
-from kvclient.errors import Unavailable, Uncertain
+from kvclient.bounds import Bounds
+from kvclient.errors import Overloaded, Unavailable, Uncertain
 from kvproto.formats.reasons import Reason
 from tests.support.fakes.cluster import Bench
 
@@ -258,3 +260,55 @@ def test_the_retries_of_a_resumed_increment_end_before_max_skew(bench: Bench) ->
     again = bench.submit(lost.resumed(), timeout_s=600)
     bench.advance(20, received=tuple(bench.connections))
     assert isinstance(again.error, Uncertain)
+
+
+def test_a_resumed_increment_gets_its_own_number(bench: Bench) -> None:
+    add(bench, 1)
+    first = leaving(bench)
+    lost, _ = add(bench, 2, timeout_s=0.1), add(bench, 4, timeout_s=0.1)
+    answer(bench, first)
+    leaving(bench)
+    bench.advance(0.15, received=tuple(bench.connections))
+    again = bench.submit(lost.resumed())
+    answer(bench, leaving(bench), b"7")
+    assert again.shown == b"3"
+
+
+def test_a_write_that_the_client_refused_does_not_make_the_next_one_count_twice() -> None:
+    bench = Bench(bounds=Bounds(operations_in_flight=2))
+    other = bench.submit(Operation("default", b"other", GET))
+    assert isinstance(add(bench, 1).error, Overloaded)
+    bench.engine.abandon(other)
+    add(bench, 2)
+    carrier = leaving(bench)
+    bench.advance(0.05, received=tuple(bench.connections))
+    assert (carrier.value, bench.connections[0].take(0.0)) == (b"2", [])
+
+
+def sharing(scope: object) -> Bench:
+    bench = Bench()
+    bench.engine.increments.share_writers(scope)
+    return bench
+
+
+def test_the_clients_of_a_process_take_turns_with_a_writer() -> None:
+    scope, carriers = object(), []
+    for client in (sharing(scope), sharing(scope), sharing(object())):
+        add(client, 5)
+        carriers.append(leaving(client))
+        answer(client, carriers[-1])
+    assert [each.value for each in carriers] == [b"5", b"10", b"5"]
+    assert carriers[0].write_id[:8] == carriers[1].write_id[:8]
+
+
+def test_a_writer_that_is_busy_or_in_doubt_stays_with_its_client() -> None:
+    one, other = sharing(scope := object()), sharing(scope)
+    add(one, 5, timeout_s=0.1)
+    leaving(one)
+    for total in (b"1", b"2"):
+        add(other, 1)
+        assert (carrier := leaving(other)).value == total
+        answer(other, carrier)
+        one.advance(1.0, received=tuple(one.connections))
+    add(one, 1)
+    assert leaving(one).value == b"6"
