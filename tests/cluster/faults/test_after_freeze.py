@@ -1,12 +1,8 @@
-"""After a freeze, a node runs the requests whose callers still wait. One that its caller has given
-up does not undo later changes.
-"""
+"""A request that its caller has given up, as during a freeze, does not undo later changes."""
 
 import asyncio
 import socket
-import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 
 import grpc
@@ -47,10 +43,10 @@ def db(cluster):
 
 
 @contextmanager
-def frozen(cluster, *names, seconds=FREEZE_S):
+def frozen(cluster, *names):
     """Freeze nodes during a block, and afterwards wait until they have rejoined their peers."""
     cluster.pause(*names)
-    ends_at = time.monotonic() + seconds
+    ends_at = time.monotonic() + FREEZE_S
     try:
         yield
         time.sleep(max(0, ends_at - time.monotonic()))
@@ -71,22 +67,6 @@ def until_disconnected(cluster):
 def send_and_half_close(client, *commands):
     client.socket.sendall(b"".join(packed(*as_arguments(each)) for each in commands))
     client.socket.shutdown(socket.SHUT_WR)
-
-
-def test_a_waiting_redis_client_gets_its_replies(cluster, db):
-    large = bytes(900_000)
-    with ExitStack() as stack, ThreadPoolExecutor() as pool:
-        old, blocked, bulky = (stack.enter_context(connect(cluster)) for _ in range(3))
-        popping = pool.submit(blocked, "BLPOP", "awaited", 60)
-        until(lambda: b"cmd=blpop" in old("CLIENT LIST"), what="the blocked command")
-        with frozen(cluster, "n1"):
-            new = stack.enter_context(connect(cluster))
-            calls = [pool.submit(each, "RPUSH", "waited", "a") for each in (old, new)]
-            setting = pool.submit(bulky, "SET", "large", large)
-        assert (sorted(each.result() for each in calls), setting.result()) == ([1, 2], b"OK")
-        db.list("awaited").append(b"job")
-        assert popping.result() == [b"awaited", b"job"]
-    assert db.get("large") == large
 
 
 def test_the_unread_commands_of_a_departed_redis_client_get_errors(cluster, db):
@@ -172,39 +152,6 @@ def test_a_frozen_node_drops_the_unary_calls_that_have_timed_out(cluster, db, is
         put_until_done(stub, b"after")
     cluster.undo_faults()
     assert db.get_many(keys, r=3) == [None] * len(keys)
-
-
-def test_unary_calls_that_still_wait_run_beside_those_that_have_timed_out(cluster, db):
-    waiting, expired = ([b"%s:%d" % (name, n) for n in range(40)] for name in (b"waits", b"gone"))
-    with grpc.insecure_channel(cluster.node("n1").address, OPTIONS) as channel:
-        put_until_done(stub := KVStub(channel), b"before")
-        with frozen(cluster, "n1"):
-            calls = [stub.Put.future(pb.PutRequest(key=key, value=b"v"), 30) for key in waiting]
-            give_up_puts(stub, expired)
-        assert {call.code() for call in calls} == {grpc.StatusCode.OK}
-    assert db.get_many(waiting + expired, r=3) == [b"v"] * 40 + [None] * 40
-
-
-@pytest.mark.parametrize("pause_s", [0.5, 1.5, 4])
-def test_pushes_wait_for_their_paused_node_and_are_stored_once(cluster, db, pause_s):
-    lists, stop = [db.list(f"jobs:{pause_s}:{n}") for n in range(8)], threading.Event()
-
-    def push(jobs):
-        pushed = []
-        while not stop.is_set():
-            pushed.append(b"%d" % len(pushed))
-            jobs.append(pushed[-1])
-        return pushed
-
-    with ThreadPoolExecutor(len(lists)) as pool:
-        pushing = [pool.submit(push, each) for each in lists]
-        try:
-            until(lambda: all(map(len, lists)), what="the first pushes")
-            with frozen(cluster, "n1", seconds=pause_s):
-                pass
-        finally:
-            stop.set()
-        assert [each.result() for each in pushing] == [list(each) for each in lists]
 
 
 def test_a_delayed_change_expires_with_its_call(cluster, db, monkeypatch):

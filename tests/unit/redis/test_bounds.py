@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import tracemalloc
 
 import pytest
@@ -272,15 +273,21 @@ async def test_node_that_cannot_serve_answers_running_commands_and_sends_clients
     assert await site.connect()("GET a") == b"1"
 
 
-async def test_commands_that_arrived_during_a_suspension_do_not_run(site) -> None:
-    other = site.connect()
-    lower(site, check_pause=lambda: pauses and pauses.pop().close())
+@pytest.mark.parametrize("has_left", [False, True])
+async def test_a_command_from_a_pause_runs_unless_its_client_has_left(site, has_left) -> None:
+    def check_pause():
+        if pauses:
+            pauses.pop().on_resumed()
+        return math.inf
+
     pauses: list = []
+    lower(site, check_pause=check_pause)
     redis = site.connect()
     pauses.append(redis.protocol)
-    redis.send(packed("SET a 1"))
-    assert redis.is_closed
-    assert await other("GET a") is None
+    redis.protocol.has_eof = has_left
+    reply = await redis("SET a 1")
+    assert getattr(reply, "code", reply) == ("TRYAGAIN" if has_left else b"OK")
+    assert await site.connect()("GET a") == (None if has_left else b"1")
 
 
 @pytest.mark.parametrize("first_line", [b"POST / HTTP/1.1", b"GET /metrics HTTP/1.0"])

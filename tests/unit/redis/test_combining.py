@@ -9,7 +9,7 @@ from kvnode.redis.values import latching
 from tests.unit.redis.builders import hold, on_a_node
 
 
-async def queue_up(site, lines):
+async def queue_up(site, lines, meanwhile=lambda: None):
     """Let commands wait for key k. Return their replies or error codes, and their turns."""
     running, totals, tasks = hold(site, "DEL k"), site.redis.host.totals, []
     for line in lines:
@@ -18,6 +18,7 @@ async def queue_up(site, lines):
         while totals.commands == begun:
             await asyncio.wait(tasks[-1:], timeout=0.001)
     turns = len(site.node.latches.holds) - 1
+    meanwhile()
     site.node.latches.release(running)
     replies = [getattr(each, "code", each) for each in await asyncio.gather(*tasks)]
     assert not site.redis.host.shared_calls
@@ -56,6 +57,18 @@ async def test_large_increments_take_turns_of_their_own(site):
     amounts = [2**32 - 1, 1, 2**32]
     lines = [f"HINCRBY k f {amount}" for amount in amounts]
     assert await queue_up(site, lines) == ([2**32 - 1, 2**32, 2**33], 2)
+
+
+@pytest.mark.parametrize("place", [0, 1, 2])
+async def test_only_the_command_whose_client_has_left_during_a_pause_fails(site, place):
+    def pause():
+        [*site.redis.host.sessions.values()][place].client.has_eof = True
+        site.clients.executor.check_pause = lambda: 1.0
+        site.redis.on_resumed()
+
+    replies, _ = await queue_up(site, ["HINCRBY k f 1"] * 3, pause)
+    assert isinstance(replies.pop(place), str) and sorted(replies) == [1, 2]
+    assert await site.connect()("HGET k f") == b"2"
 
 
 async def test_only_the_increments_that_overflow_fail(site):

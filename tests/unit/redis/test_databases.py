@@ -125,7 +125,7 @@ async def test_request_whose_generation_a_flush_has_ended_is_started_again(site,
     start = executor.start
     outcomes = [Outcome.UNCERTAIN, Outcome.NOT_APPLIED]
 
-    def fail_once(requests, caller, on_response, **options):
+    def fail_once(requests, caller, on_response, *_):
         monkeypatch.setattr(executor, "start", start)
         on_response(0, Failure(1, ErrorCode.UNKNOWN_KEYSPACE, outcomes.pop(), "flushed", 0, ()))
 

@@ -133,6 +133,18 @@ def test_read_is_repeated_until_a_suspected_node_is_down_or_time_is_up(last, mes
     assert host.reads == 3 * host.reads[:1] and host.open_sessions == 0
 
 
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_restamp_after_a_pause_waits_for_a_cancellation(is_cancelled) -> None:
+    host, since_pause = ScriptedHost(STORED._replace(newer=NEWER)), iter([0.249, 0.25])
+    host.executor.check_pause, results = lambda: next(since_pause), []
+    write = Write("", b"k", Put(b"v"))
+    execution = host.executor.start([write], ME, lambda _, result: results.append(result))
+    if is_cancelled:
+        execution.cancel()
+    await asyncio.sleep(0.01)
+    assert (len(host.writes), len(results)) == ((1, 0) if is_cancelled else (2, 1))
+
+
 def test_failure_of_a_restamped_write_is_uncertain() -> None:
     rejected = Failure(0, ErrorCode.OVERLOADED, Outcome.NOT_APPLIED, "too much", 0, ())
     (result,) = ScriptedHost(STORED._replace(newer=NEWER), rejected).execute(
