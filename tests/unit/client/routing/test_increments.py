@@ -307,8 +307,8 @@ def test_a_writer_that_is_busy_or_in_doubt_stays_with_its_client() -> None:
     leaving(one)
     for total in (b"1", b"2"):
         add(other, 1)
-        assert (carrier := leaving(other)).value == total
-        answer(other, carrier)
+        answer(other, carrier := leaving(other))
+        assert carrier.value == total
         one.advance(1.0, received=tuple(one.connections))
     add(one, 1)
     assert leaving(one).value == b"6"
