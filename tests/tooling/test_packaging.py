@@ -7,10 +7,12 @@ from __future__ import annotations
 import importlib.util
 import subprocess
 import sys
+import tomllib
 import zipfile
 from pathlib import Path
 
 import pytest
+from packaging.specifiers import SpecifierSet
 
 pytestmark = pytest.mark.slow
 
@@ -52,6 +54,16 @@ def test_the_wheel_has_the_proto_files_and_the_token_test_vectors(packed: frozen
 def test_nothing_but_the_packages_is_installed(packed: frozenset[str]) -> None:
     tops = {name.partition("/")[0] for name in packed}
     assert {top for top in tops if not top.endswith(".dist-info")} == {*PACKAGES, "kvclient_pytest"}
+
+
+@pytest.mark.parametrize("project", ["pyproject.toml", "client/pyproject.toml"])
+def test_a_distribution_allows_every_later_python(project: str) -> None:
+    """Poetry refuses to lock a project with `python = "^3.11"` otherwise."""
+    allowed = SpecifierSet(
+        tomllib.loads((ROOT / project).read_text())["project"]["requires-python"]
+    )
+    assert all(f"3.{minor}" in allowed for minor in range(11, 100))
+    assert "4.0" in allowed
 
 
 def test_the_c_extension_is_compiled_or_left_out(
