@@ -9,7 +9,9 @@ therefore lies outside kvclient, imports nothing new, and uses only hooks that o
 from __future__ import annotations
 
 import ast
+import os
 from collections.abc import Iterable
+from glob import glob
 from pathlib import Path
 
 import pytest
@@ -22,9 +24,13 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     """Check the conftest.py files that pytest imports at its start."""
     here, root = early_config.invocation_params.dir, early_config.rootpath
     options = early_config.known_args_namespace
-    paths = [(here / each.partition("::")[0]).resolve() for each in options.file_or_dir]
-    if not paths and here == root:
-        paths = [root / each for each in early_config.getini("testpaths")]
+    words = [each.partition("::")[0] for each in options.file_or_dir]
+    if not words and here == root:
+        patterns = early_config.getini("testpaths")
+        words = [word for each in patterns for word in glob(each, root_dir=root, recursive=True)]
+    # The suite's own options are not known yet, so their values are among the words, and can be any
+    # text. `os.path.exists` raises no error for those, unlike the methods of `Path`.
+    paths = [(here / each).resolve() for each in words if os.path.exists(here / each)]
     for path in () if options.noconftest else paths or [here]:
         folders = {path, *path.parents, *path.glob("test*")} - {*root.parents}
         _load_if_enabled(early_config, (folder / "conftest.py" for folder in folders))

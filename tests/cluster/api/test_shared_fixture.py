@@ -114,3 +114,26 @@ def test_an_invalid_setting_stops_the_run(run):
     assert "ERROR: the setting shared_kvcluster" in run(
         *LOADER, setting="node = 5", conftest=ENABLE
     )
+
+
+OPTION = 'def pytest_addoption(parser): parser.addoption("--token")\n'
+
+
+@pytest.mark.parametrize(
+    "value", ["x" * 300, "x/" * 3_000, "loop"], ids=["long name", "long path", "symlink loop"]
+)
+def test_the_value_of_a_suites_own_option_need_not_be_a_valid_path(run, tmp_path, value):
+    (tmp_path / "loop").symlink_to("loop")
+    test = f"def test_it(pytestconfig): assert pytestconfig.option.token == {value!r}"
+    assert "1 passed" in run(*LOADER, "--token", value, conftest=OPTION, test_it=test)
+
+
+@pytest.mark.parametrize("words", [("--token", "abc"), ("-o", "testpaths=sui*")])
+def test_a_word_that_is_no_path_does_not_hide_a_conftest(run, tmp_path, words):
+    folder = "tests" if "--token" in words else "suite"
+    (tmp_path / folder).mkdir()
+    files = {
+        f"{folder}/conftest": "import kvclient\ndb = kvclient.AsyncClient()\n" + ENABLE + OPTION,
+        f"{folder}/test_it": "def test_it(): pass",
+    }
+    assert "1 passed" in run(*LOADER, *words, **files)
