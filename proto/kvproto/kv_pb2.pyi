@@ -886,8 +886,8 @@ class ChangesRequest(_message.Message):
     cancel: _builtins.bool
     """ChangePages only: end the request with this `id`, which may then get no response."""
     region: _builtins.str
-    """The region whose replicas `local` uses. A cursor of another region has expired. Empty means the cursor's region,
-    or else the node's.
+    """The region whose replicas `local` uses. A cursor of another region keeps reading that region, and counts as
+    expired while it is unreachable. Empty means the cursor's region, or else the node's.
     """
     def __init__(
         self,

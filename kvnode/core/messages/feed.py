@@ -38,7 +38,9 @@ class ChangesRequest(NamedTuple):
     region: str = ""
     """The consumer's region, unless the cursor has one."""
     is_region_named: bool = False
-    """Whether the consumer has named its region. A cursor of another region has then expired."""
+    """Whether the consumer has named its region. A cursor of another region then counts as expired
+    while that region is unreachable.
+    """
     reports_expiries: bool = False
     """Whether the page is to have `expiries`. The call then skips no entry that reports one."""
 

@@ -143,11 +143,17 @@ def test_a_feed_follows_its_client_to_another_region_and_back(cluster):
     with cluster.client(region="us", failover=["eu"], bounds=bounds, timeout=60) as db:
         fed = db.keyspace("fed").as_text()
         cursor = snapshot()[1]
-        for move, region in [(cluster.kill, "eu"), (cluster.start, "us")]:
-            move(*cluster.regions["us"])
-            with pytest.raises(kvclient.CursorExpired, match=f"not {region}"):
-                for _ in fed.watch("price:", cursor=cursor):
-                    pass
-            fed.put("price:fig", region)
-            values, cursor = snapshot()
-            assert (db.region, values) == (region, {"price:fig": region})
+        cluster.kill(*cluster.regions["us"])
+        with pytest.raises(kvclient.CursorExpired):
+            for _ in fed.watch("price:", cursor=cursor):
+                pass
+        fed.put("price:fig", "eu")
+        values, cursor = snapshot()
+        assert (db.region, values) == ("eu", {"price:fig": "eu"})
+
+        cluster.start(*cluster.regions["us"])
+        until(lambda: db.region == "us", what="the client's return")
+        cluster.wait_linked()
+        fed.put("price:fig", "us")
+        pages = fed.watch("price:", cursor=cursor)
+        assert "us" in (change.value for page in pages for change in page.changes)

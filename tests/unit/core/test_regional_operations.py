@@ -221,10 +221,38 @@ def test_an_error_during_a_cut_says_which_region_considers_the_nodes_down():
     assert failure.message.endswith("as seen from region us, n1, n2 and n3 are down")
 
 
-def test_a_cursor_expires_when_its_consumer_names_another_region():
-    consumer = Consumer(cluster_of(feed_s=60), region="eu", is_region_named=True)
+@pytest.mark.parametrize("unreachable", [(), (1,)])
+def test_a_consumer_in_another_region_continues_while_the_cursors_region_has_a_quorum(unreachable):
+    cluster = cluster_of(feed_s=60)
+    consumer = Consumer(cluster, region="eu", is_region_named=True)
+    for number in unreachable:
+        cluster.disconnect(number)
+    cluster.put(key(b"eu"), b"1", scope=EU, to=2)
+    cluster.put(key(b"us"), b"2", scope=US, to=4)
+    assert sorted(values(consumer.catch_up(to=4, region="us"))) == [(b"eu", b"1"), (b"us", b"2")]
+
+
+@pytest.mark.parametrize("unreachable", [(1, 2), (1, 2, 3)])
+def test_a_cursor_has_expired_in_another_region_only_while_its_own_has_no_quorum(unreachable):
+    cluster = cluster_of(feed_s=60)
+    consumer = Consumer(cluster, region="eu", is_region_named=True)
+    cluster.put(KEY, b"v", scope=EU)
+    for number in unreachable:
+        cluster.disconnect(number)
     assert consumer.page(to=4, region="us").code is ErrorCode.CURSOR_EXPIRED
-    assert consumer.page(to=4).caught_up
+    assert consumer.page(to=4, region="eu").code is ErrorCode.UNAVAILABLE
+    cluster.heal()
+    assert [each.key for each in consumer.catch_up(to=4, region="us")] == [KEY]
+
+
+@pytest.mark.parametrize("linked", [(), (5, 6)])
+def test_a_node_that_has_yet_to_link_with_its_peers_expires_no_cursor(linked):
+    cluster = cluster_of(feed_s=60)
+    consumer = Consumer(cluster, region="eu", is_region_named=True)
+    cluster.disconnect(4)
+    if linked:
+        cluster.connect(4, *linked)
+    assert consumer.page(to=4, region="us").code is ErrorCode.UNAVAILABLE
 
 
 def test_a_cursor_keeps_its_region_at_a_node_of_another_one():

@@ -425,7 +425,7 @@ class FeedCall:
             return
         failure = failure._replace(id=self.request.id)
         if len(self._failures) == len(_BACKOFFS_US):
-            self.result = failure
+            self._give_up(failure)
             return
         self._enter(CallPhase.IDLE, at.now + _BACKOFFS_US[len(self._failures)])
         self._failures.append(failure)
@@ -436,11 +436,26 @@ class FeedCall:
         if self.result is not None:
             return
         if self._failures and not self._changes:
-            self.result = self._failures[-1]
+            self._give_up(self._failures[-1])
         elif self._has_advanced or self._changes:
             self._answer()
         else:
             self.result = failed(self.request, ErrorCode.TIMEOUT, "the deadline passed")
+
+    def _give_up(self, failure: Failure) -> None:
+        """Fail the call. A consumer that can only continue in its new region must start again."""
+        request, cursor, local = self.request, self._cursor, self._local
+        # A node that is behind may be the only one that does not reach the cursor's region.
+        may_expire = request.is_region_named and not local.replica.is_behind
+        healthy = {*filter(local.coordinator.is_healthy, gaps.members_in(self._topology, ""))}
+        if (
+            may_expire
+            and cursor is not None
+            and gaps.is_stranded(cursor, self._topology, request.keyspace, request.region, healthy)
+        ):
+            self._expire(f"its region {cursor.region} is unreachable from region {request.region}")
+        else:
+            self.result = failure
 
     def _end_if_discontinued(self) -> bool:
         """Fail the call if its feed does not exist, or no longer does. Return whether it failed."""
@@ -454,10 +469,6 @@ class FeedCall:
                 self._expire(f"keyspace {name} was dropped")
             elif why := gaps.why_discontinued(cursor, topology, keyspace):
                 self._expire(why)
-            elif self.request.is_region_named and gaps.is_left_behind(
-                cursor, topology, keyspace, self.request.region
-            ):
-                self._expire(f"it follows region {cursor.region}, not {self.request.region}")
         elif keyspace is None:
             text = f"keyspace {name} was dropped"
             self.result = failed(self.request, ErrorCode.UNKNOWN_KEYSPACE, text)

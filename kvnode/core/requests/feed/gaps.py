@@ -23,7 +23,7 @@ from collections.abc import Collection, Iterable, Mapping
 from kvnode.core.messages.events import NodeNumber
 from kvnode.core.messages.journal import JournalResponse
 from kvnode.core.requests.feed.cursor import Cursor, Gap, Place
-from kvnode.core.ring.quorums import Scope, majority, write_quorums
+from kvnode.core.ring.quorums import Scope, majority, read_quorums, write_quorums
 from kvnode.core.ring.scopes import reads_within
 from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.ring.types import Consistency, RegionState
@@ -83,13 +83,25 @@ def stays_bound(cursor: Cursor, topology: Topology, keyspace: Keyspace) -> bool:
     return has_all or reads_within(topology, keyspace, cursor.region)
 
 
-def is_left_behind(cursor: Cursor, topology: Topology, keyspace: Keyspace, region: str) -> bool:
-    """Return whether a cursor's consumer has moved to a region that has a feed of its own.
+def is_stranded(
+    cursor: Cursor,
+    topology: Topology,
+    keyspace: Keyspace,
+    region: str,
+    healthy: Collection[NodeNumber],
+) -> bool:
+    """Return whether a cursor's region is lost, and its consumer's `region` has a feed of its own.
 
-    The cursor has no positions in that region's journals. In the old region it would depend on the
-    link, and would report `caught_up` without the consumer's own writes.
+    The cursor has no positions in that region's journals. A region is lost if at most half of the
+    partitions have a quorum in it, which is also when a client leaves it.
     """
-    return cursor.region not in ("", region) and reads_within(topology, keyspace, region)
+    if cursor.region in ("", region) or cursor.epoch > topology.epoch:
+        return False
+    if not reads_within(topology, keyspace, region):
+        return False
+    scope, partitions = Scope(cursor.region), range(topology.partitions)
+    quorums = (read_quorums(topology, each, keyspace, scope)[0] for each in partitions)
+    return 2 * sum(each.count(healthy) >= each.needed for each in quorums) <= len(partitions)
 
 
 def bound_to(cursor: Cursor, topology: Topology, region: str) -> Cursor:
