@@ -11,6 +11,7 @@ import codecs
 import dataclasses
 import itertools
 import json
+import logging
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -18,6 +19,7 @@ from functools import lru_cache, partial
 from inspect import getattr_static
 from typing import Any, Generic, Literal, get_type_hints
 
+from kvclient._base.caller import warn_caller
 from kvclient._calls.formats import Format, T
 from kvclient._calls.unknown_fields import Original, UnknownField, original, unknown_fields
 
@@ -103,19 +105,20 @@ class _Converter(Generic[T]):
 
     def rewriter(self, stored: Sequence[bytes], values: Sequence[T]) -> Callable[[T], bytes]:
         """Return a `dump` that adds the fields of these stored values which the model lacks."""
-        originals = []
-        for text, value in zip(stored, values, strict=True):
-            # Encoding `value` itself would exhaust a field that is an iterator.
-            plain = self._plain(self.load(text), warnings="none")
-            if plain != (document := json.loads(text)):
-                originals.append(original(value, plain, document))
-        return partial(self._dump_successor, originals)
+        # Encoding `values` themselves would exhaust a field that is an iterator.
+        plains = [self._plain(self.load(text), warnings="none") for text in stored]
+        documents = [*map(json.loads, stored)]
+        if plains == documents:
+            return self.dump
+        return partial(self._dump_successor, [*map(original, values, plains, documents)])
 
     def _dump_successor(self, originals: Sequence[Original], value: T) -> bytes:
         plain, stored = self._encode(value)
         # A sibling that the merge has chosen goes first, and then the newest.
         ordered = sorted(originals, key=lambda old: old.value is not value)
-        fields = [each for old in ordered for each in unknown_fields(old, value, plain)]
+        fields, lost = unknown_fields(ordered, value, plain)
+        if lost:
+            _warn_of_loss(self.name, lost)
         return self._with_fields(value, plain, fields) or stored
 
     def _with_fields(self, value: T, plain: Any, fields: Sequence[UnknownField]) -> bytes | None:
@@ -181,6 +184,22 @@ class _Converter(Generic[T]):
         except ValueError:
             return True
         return False
+
+
+def _warn_of_loss(model: str, lost: Sequence[Original]) -> None:
+    """Name the unknown fields of these objects, but not their values."""
+    names = sorted(
+        {f"{type(each.value).__name__}.{name}" for each in lost for name in each.unknown}
+    )
+    text = (
+        f"rewriting a stored {model} drops fields that its classes lack ({', '.join(names)}), "
+        "because a nested object without a unique `id` was replaced by one that differs: declare "
+        "these fields, give its class a field `id`, or change it in place unless it is frozen"
+    )
+    try:
+        warn_caller(text)
+    except RuntimeWarning:  # The replacement may be intended, so `-W error` must not prevent it.
+        logging.getLogger("kvclient").warning(text)
 
 
 def _text(plain: Any) -> bytes:

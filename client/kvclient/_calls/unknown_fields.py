@@ -6,6 +6,9 @@ that the stored JSON has, but the encoding of the decoded value has not.
 Unknown fields stay at the top level, and on a nested object that is the same, is equal, or has the
 same `id`. They never move to another object. The same object keeps them wherever it goes. An equal
 one, or one with the same id, must be in the same field or list, and its class must be the same.
+
+Without an id, a changed copy of an object cannot be told from another object. It inherits nothing,
+and the fields that it may have been meant to keep are reported as lost.
 """
 
 from __future__ import annotations
@@ -70,40 +73,93 @@ def _stored_places(plain: list[Any], stored: list[Any], *, is_ordered: bool) -> 
     return _paired(_unique(ours), _unique(theirs))
 
 
-def unknown_fields(old: Original, value: Any, plain: Any) -> Iterator[UnknownField]:
-    """Yield the unknown fields that belong into `plain`, which is the JSON of a changed value."""
-    by_identity, unvisited = {}, [old]
+class _Match(NamedTuple):
+    """An old object, and the JSON of the new one that is, or may be, its successor."""
+
+    old: Original
+    target: dict[str, Any]
+    is_certain: bool
+
+
+def unknown_fields(
+    originals: Sequence[Original], value: Any, plain: Any
+) -> tuple[list[UnknownField], list[Original]]:
+    """Return the unknown fields that belong into `plain`, which is the JSON of a changed value, and
+    the old objects that lose theirs although `value` may contain a changed copy of them.
+    """
+    objects = [*map(_by_identity, originals)]
+    stored = {identity for each in objects for identity in each}
+    matches = [
+        match
+        for old, by_identity in zip(originals, objects, strict=True)
+        for match in _Matcher(by_identity, stored).matches(
+            old, Original(value, plain), is_top_level=True
+        )
+    ]
+    certain = [each for each in matches if each.is_certain]
+    kept = {id(each.old) for each in certain}
+    return (
+        [UnknownField(each.target, *item) for each in certain for item in each.old.unknown.items()],
+        [each.old for each in matches if each.old.unknown and id(each.old) not in kept],
+    )
+
+
+def _by_identity(old: Original) -> dict[int, Original]:
+    found, unvisited = {}, [old]
     while unvisited:
         part = unvisited.pop()
         unvisited += part.parts.values()
         if part.parts and part.value is not None:
-            by_identity[id(part.value)] = part
-    return _inherited(by_identity, old, Original(value, plain), is_top_level=True)
+            found[id(part.value)] = part
+    return found
 
 
-def _inherited(
-    by_identity: Mapping[int, Original],
-    before: Original | None,
-    new: Original,
-    *,
-    is_top_level: bool = False,
-) -> Iterator[UnknownField]:
-    """Yield the unknown fields of `new` and its parts, given what was in its place before."""
-    value, plain = new.value, new.plain
-    old = by_identity.get(id(value), before)
-    if isinstance(plain, dict):
-        if old is None or not isinstance(old.plain, dict) or type(value) is not type(old.value):
-            old = new
-        if is_top_level or any(rule(old) == rule(new) is not None for rule in _RULES):
-            yield from (UnknownField(plain, *each) for each in old.unknown.items())
-        elif _id(old) != _id(new):
-            old = new  # The parts of another object are other objects too.
-        for name, part in _fields(value, plain).items():
-            yield from _inherited(by_identity, old.parts.get(name), Original(part, plain[name]))
-    elif isinstance(plain, list):
-        elements = [*old.parts.values()] if old and isinstance(old.plain, list) else []
-        for pair in _successors(elements, [*map(Original, _elements(value, plain), plain)]):
-            yield from _inherited(by_identity, *pair)
+@dataclass(frozen=True, slots=True)
+class _Matcher:
+    """Finds the successors of the objects of one stored value."""
+
+    by_identity: Mapping[int, Original]
+    stored: Set[int]
+    """The identities of the objects of all siblings. None of them is a copy of another."""
+
+    def matches(
+        self, before: Original | None, new: Original, *, is_top_level: bool = False
+    ) -> Iterator[_Match]:
+        """Yield the matches of `new` and its parts, given what was in its place before."""
+        value, plain = new.value, new.plain
+        old = self.by_identity.get(id(value), before)
+        if isinstance(plain, dict):
+            if old is None or not isinstance(old.plain, dict) or type(value) is not type(old.value):
+                old = new
+            if is_top_level or any(rule(old) == rule(new) is not None for rule in _RULES):
+                yield _Match(old, plain, is_certain=True)
+            elif _id(old) != _id(new):
+                old = new  # The parts of another object are other objects too.
+            elif id(value) not in self.stored:
+                yield _Match(old, plain, is_certain=False)
+            for name, part in _fields(value, plain).items():
+                yield from self.matches(old.parts.get(name), Original(part, plain[name]))
+        elif isinstance(plain, list):
+            elements = [*old.parts.values()] if old and isinstance(old.plain, list) else []
+            pairs = [*_successors(elements, [*map(Original, _elements(value, plain), plain)])]
+            for pair in pairs:
+                yield from self.matches(*pair)
+            followed = {id(each) for each, _ in pairs}
+            yield from self._possible_copies(
+                [each for each in elements if id(each) not in followed],
+                [each for predecessor, each in pairs if predecessor is None],
+            )
+
+    def _possible_copies(self, removed: list[Original], added: list[Original]) -> Iterator[_Match]:
+        """Match each removed element with an added one that neither class nor id tells from it."""
+        candidates: dict[Hashable, deque[Original]] = defaultdict(deque)
+        for new in added:
+            if id(new.value) not in self.stored:
+                candidates[type(new.value), _id(new)].append(new)
+        for old in removed:
+            if similar := candidates.get((type(old.value), _id(old))):
+                yield from (x._replace(is_certain=False) for x in self.matches(old, similar[0]))
+                similar.rotate(-1)
 
 
 def _id(each: Original) -> str | None:

@@ -1,6 +1,7 @@
 """An `update` by old code keeps the fields that newer code has stored."""
 
 import json
+import warnings
 from dataclasses import dataclass, replace
 
 import pytest
@@ -23,8 +24,20 @@ class Note:
 TEA, FIGS = {"item": "tea", "count": 1, "price": 3}, {"item": "figs", "count": 1, "price": 5}
 
 
-def updated(model, stored, change):
+def update(model, stored, change):
     return json.loads(model_format(model).encode_change("k", change)(json.dumps(stored).encode()))
+
+
+def updated(model, stored, change):
+    with warnings.catch_warnings(action="ignore"):
+        return update(model, stored, change)
+
+
+def warnings_of(call, *arguments):
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        call(*arguments)
+    assert all(each.filename == __file__ for each in caught)
+    return [str(each.message) for each in caught]
 
 
 def renamed(lines):
@@ -147,3 +160,60 @@ def test_the_elements_of_a_set_keep_their_own_fields():
     stored = [{"city": f"city {number}", "floor": number} for number in range(20)]
     found = updated(frozenset[Address], stored, lambda old: old)
     assert sorted(found, key=lambda each: each["floor"]) == stored
+
+
+HOME = {"city": "Paris", "floor": 3, "door_code": "secret"}
+NAMELESS = {"id": None, "name": "ada", "home": HOME}
+
+
+@pytest.mark.parametrize(
+    ("model", "stored", "change"),
+    [
+        (Owner, NAMELESS, lambda old: replace(old, home=replace(old.home, city="Rome"))),
+        (dict[str, Address], {"a": HOME}, lambda _: {"a": Address("Rome")}),
+        (list[Address], [PARIS | {"city": "Oslo"}, HOME], lambda _: [Address("Rome")]),
+        (frozenset[Address], [HOME], lambda _: frozenset([Address("Rome")])),
+        (list[list[Address]], [[HOME]], lambda _: [[Address("Rome")]]),
+        (list[Owner], [NAMELESS], lambda _: [Owner(None, "eve")]),
+        (list[Owner], [NAMELESS | {"id": 1}] * 2, lambda _: [Owner(1, "eve")]),
+    ],
+)
+def test_a_changed_copy_that_loses_fields_causes_a_warning_with_their_names(model, stored, change):
+    [text] = warnings_of(update, model, stored, change)
+    assert all(name in text for name in ("Address", "floor", "door_code"))
+    assert "secret" not in text
+    assert "floor" not in json.dumps(updated(model, stored, change))
+
+
+@pytest.mark.parametrize(
+    ("model", "stored", "change"),
+    [
+        (Owner, NAMELESS, lambda old: replace(old, name="eve")),
+        (Owner, NAMELESS, lambda _: Owner(None)),
+        (Owner, NAMELESS | {"home": PARIS, "age": 1}, lambda _: Owner(1, home=Address("Rome"))),
+        (list[Line], [TEA, FIGS], renamed),
+        (list[Address], [HOME], lambda _: []),
+        (list[Address], [HOME], lambda old: [*old, Address("Rome")]),
+        (list[Address | Note], [HOME], lambda _: [Note("x")]),
+        (list[Owner], [ADMIN], lambda _: [Owner(2)]),
+        (list[Owner], [NAMELESS], lambda old: [replace(old[0], name="eve")]),
+        (dict[str, Owner], {"a": ADMIN}, lambda _: {"a": Owner(2)}),
+        (dict[str, Address], {"a": HOME}, lambda old: {"a": Address("Rome"), "b": old["a"]}),
+        (dict[str, Address], {"a": HOME, "b": {"city": "Rome"}}, lambda old: {"a": old["b"]}),
+    ],
+)
+def test_no_warning_if_the_fields_stay_or_their_object_is_clearly_gone(model, stored, change):
+    assert warnings_of(update, model, stored, change) == []
+
+
+def test_a_merge_warns_of_a_changed_copy_but_not_of_choosing_a_sibling():
+    siblings = [json.dumps({"a": each}).encode() for each in (HOME, {"city": "Rome"})]
+    merge = model_format(dict[str, Address]).encode_merge
+    assert warnings_of(merge("k", lambda values: values[1]), siblings) == []
+    assert warnings_of(merge("k", lambda _: {"a": Address("Oslo")}), siblings)
+
+
+def test_an_update_succeeds_and_logs_its_loss_where_warnings_are_errors(caplog):
+    with warnings.catch_warnings(action="error"):
+        assert update(list[Address], [HOME], lambda _: [Address("Rome")]) == [{"city": "Rome"}]
+    assert "door_code" in caplog.text
