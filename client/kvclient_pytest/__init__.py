@@ -26,11 +26,11 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     options = early_config.known_args_namespace
     words = [each.partition("::")[0] for each in options.file_or_dir]
     if not words and here == root:
-        patterns = early_config.getini("testpaths")
-        words = [word for each in patterns for word in glob(each, root_dir=root, recursive=True)]
+        for pattern in early_config.getini("testpaths"):
+            words += glob(pattern, root_dir=root, recursive=True)  # noqa: PTH207 (as pytest does)
     # The suite's own options are not known yet, so their values are among the words, and can be any
     # text. `os.path.exists` raises no error for those, unlike the methods of `Path`.
-    paths = [(here / each).resolve() for each in words if os.path.exists(here / each)]
+    paths = [(here / each).resolve() for each in words if os.path.exists(here / each)]  # noqa: PTH110
     for path in () if options.noconftest else paths or [here]:
         folders = {path, *path.parents, *path.glob("test*")} - {*root.parents}
         _load_if_enabled(early_config, (folder / "conftest.py" for folder in folders))
