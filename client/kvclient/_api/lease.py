@@ -39,7 +39,7 @@ from types import TracebackType
 from typing import Self
 
 from kvclient._base import observers
-from kvclient._base.background import Repeater, repeater_hangs_forks, sleep
+from kvclient._base.background import Repeater, guard_forks, sleep
 from kvclient._base.key_names import Name
 from kvclient._calls import call_hook, conditions, validation
 from kvclient._calls.call_hook import CallKind, LeaseCall
@@ -232,16 +232,12 @@ class Lease:
             LockLost: The lease has a ticket, but the lock has expired or the ticket has been used.
             Uncertain: The cluster stopped responding. The lock may stay taken for its TTL.
             KVError: Any other failure. Temporary ones are retried until the wait runs out.
-            RuntimeError: This lease was used before, or the client is closed, or the lease would be
-                renewed while uWSGI forks.
+            RuntimeError: This lease was used before, or the client is closed.
         """
         if self._is_used:
             raise RuntimeError("a lease can be acquired only once: call lock() again")
-        if self._renews and not self._is_in_block and repeater_hangs_forks():
-            raise RuntimeError(
-                "renewing a lock in uWSGI's master would hang its workers: use a `with` block or "
-                "renew=False, or start uWSGI with --py-call-uwsgi-fork-hooks or --lazy-apps"
-            )
+        if self._renews and not self._is_in_block:
+            guard_forks()
         self._is_used, self._pid = True, os.getpid()
         self._call(CallKind.LOCK, self._acquire)
         return self
@@ -270,7 +266,8 @@ class Lease:
         self._is_held = True
         if self._renews:
             step = partial(_call_if_alive, weakref.WeakMethod(self._renew_in_background))
-            self._renewer = Repeater(step, self._until_renewal_s())
+            first_s = self._until_renewal_s()
+            self._renewer = Repeater(step, first_s, outlives_call=not self._is_in_block)
 
     def _wait_for_lock(self) -> None:
         until, backoff_s = _now() + self._wait_s, _FIRST_BACKOFF_S

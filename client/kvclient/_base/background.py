@@ -7,14 +7,18 @@ the sync one.
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 import time
+import weakref
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, TypeAlias, TypeVar
 
-from kvclient._base.forks import forks_unsafely
+from kvclient._base.forks import forks_unsafely, will_discard_threads
+from kvclient._base.native_forks import NativeForkHandlers
+from kvproto.process.real_time import monotonic
 
 T = TypeVar("T")
 
@@ -83,16 +87,6 @@ class AsyncSignal:
         return self._is_set
 
 
-def repeater_hangs_forks() -> bool:
-    """Return whether a `Repeater` that outlives its call could hang this process's children."""
-    return forks_unsafely()
-
-
-def async_repeater_hangs_forks() -> bool:
-    """Return False, because a task needs no thread."""
-    return False
-
-
 class Repeater:
     """Calls a function repeatedly in a daemon thread.
 
@@ -100,32 +94,118 @@ class Repeater:
         step: Returns the seconds until its next call, or None to end.
         first_s: The seconds until the first call.
         name: The thread's name.
+        outlives_call: Whether it may still run when the application has been loaded. If
+            `will_discard_threads`, it then starts only after that has happened.
     """
 
     def __init__(
-        self, step: Callable[[], float | None], first_s: float, *, name: str = "kvclient lease"
+        self,
+        step: Callable[[], float | None],
+        first_s: float,
+        *,
+        name: str = "kvclient lease",
+        outlives_call: bool = False,
     ) -> None:
-        self._stopped = threading.Event()
-        self._thread = threading.Thread(None, self._run, name, (step, first_s), daemon=True)
-        self._thread.start()
+        self._step, self._name, self._pid = step, name, os.getpid()
+        self._due_at: float | None = monotonic() + first_s
+        self._is_stopped = False
+        self._interrupted = threading.Event()
+        """Ends the thread, either permanently or for the duration of a fork."""
+        self._thread: threading.Thread | None = None
+        if outlives_call and will_discard_threads():
+            os.register_at_fork(after_in_child=self.resume)
+        else:
+            self._start()
 
-    def _run(self, step: Callable[[], float | None], pause_s: float | None) -> None:
+    def _start(self) -> None:
+        thread = threading.Thread(None, self._run, self._name, daemon=True)
+        thread.start()
+        self._thread = thread
+        _repeaters.add(weakref.ref(self, _repeaters.discard))
+
+    def _run(self) -> None:
         is_background.set(True)
-        while pause_s is not None and not self._stopped.wait(pause_s):
-            pause_s = step()
+        while self._due_at is not None and not self._interrupted.wait(self._due_at - monotonic()):
+            self._due_at = None  # A step that raises an error is not repeated.
+            if (pause_s := self._step()) is not None:
+                self._due_at = monotonic() + pause_s
 
     def stop(self) -> None:
         """Start no further call. A call that is running is awaited only in uWSGI's master."""
-        self._stopped.set()
-        if forks_unsafely() and self._thread is not threading.current_thread():
-            self._thread.join()
+        self._is_stopped = True
+        self._interrupted.set()
+        if forks_unsafely():
+            self.suspend()
+
+    def suspend(self) -> None:
+        """End the thread, and wait for a call that is running."""
+        if self._pid != os.getpid():
+            return
+        self._interrupted.set()
+        if (thread := self._thread) and thread is not threading.current_thread():
+            thread.join()
+            self._thread = None
+
+    def resume(self) -> None:
+        """Continue the calls after `suspend`, unless they have ended or belong to the parent."""
+        if self._pid != os.getpid():
+            return
+        self._interrupted.clear()
+        if self._is_stopped:
+            self._interrupted.set()
+        elif self._due_at is not None and self._thread is None:
+            self._start()
+
+
+_repeaters: set[weakref.ref[Repeater]] = set()
+"""The repeaters that have been started."""
+_suspended: list[Repeater] = []
+_fork_handlers: list[NativeForkHandlers] = []
+"""Empty until they are needed. If threads race to install them, a second pair does no harm."""
+
+
+def _suspend_repeaters() -> None:
+    if forks_unsafely():
+        _suspended.extend(each for ref in list(_repeaters) if (each := ref()) is not None)
+        for each in _suspended:
+            each.suspend()
+
+
+def _resume_repeaters() -> None:
+    while _suspended:
+        _suspended.pop().resume()
+
+
+def guard_forks() -> None:
+    """Keep a `Repeater` that outlives its call from hanging this process's children.
+
+    Raises:
+        RuntimeError: That is necessary, but this platform does not allow it.
+    """
+    if _fork_handlers or not forks_unsafely():
+        return
+    try:
+        _fork_handlers.append(NativeForkHandlers(_suspend_repeaters, _resume_repeaters))
+    except (ImportError, AttributeError) as error:
+        raise RuntimeError(
+            f"renewing a lock in uWSGI's master would hang its workers on this platform ({error}): "
+            "use a `with` block or renew=False, or start uWSGI with --lazy-apps"
+        ) from error
+
+
+def async_guard_forks() -> None:
+    """Do nothing, because a task needs no thread."""
 
 
 class AsyncRepeater:
     """Calls a coroutine function repeatedly in a task. See `Repeater` for the arguments."""
 
     def __init__(
-        self, step: Callable[[], Coroutine[Any, Any, float | None]], first_s: float
+        self,
+        step: Callable[[], Coroutine[Any, Any, float | None]],
+        first_s: float,
+        *,
+        outlives_call: bool = False,
     ) -> None:
         self._task = asyncio.create_task(self._run(step, first_s), name="kvclient lease")
 

@@ -20,6 +20,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable
+from types import ModuleType
 
 
 class ForkAware:
@@ -46,6 +47,11 @@ _pid = os.getpid()
 """The process to which the state of the registered objects belongs."""
 _renewing: dict[int, threading.RLock] = {}
 """A lock for each process id, because an inherited lock may be held forever."""
+_HOOKS = "py-call-uwsgi-fork-hooks"
+_UNHOOKED_FORKS = frozenset({"daemonize2", "mule", "mules", "spooler"})
+"""uWSGI's options that cause a fork to which `_HOOKS` does not apply."""
+_has_forked_workers = False
+"""Whether this process is a worker of uWSGI that has no other workers left to fork."""
 
 
 def notice_fork() -> None:
@@ -57,18 +63,49 @@ def notice_fork() -> None:
 
 
 def forks_unsafely() -> bool:
-    """Return whether this process must have no thread running between the client's calls.
+    """Return whether this process must have no thread running when uWSGI starts a child or worker.
 
     By default, uWSGI forks its workers without taking the GIL. If another thread holds the GIL at
-    that moment, the worker waits for it forever, before any Python code could intervene. The
-    process that forks has the worker id 0, with or without `--master`.
+    that moment, the worker waits for it forever, before any Python code could intervene.
     """
-    uwsgi = sys.modules.get("uwsgi")
-    if uwsgi is None or not hasattr(uwsgi, "worker_id") or uwsgi.worker_id():
+    global _has_forked_workers  # noqa: PLW0603
+    if _has_forked_workers or (uwsgi := _uwsgi()) is None:
         return False
-    if uwsgi.opt.get("py-call-uwsgi-fork-hooks"):
+    if uwsgi.mule_id() or getattr(uwsgi, "i_am_the_spooler", bool)():
         return False
-    return not (uwsgi.mule_id() or getattr(uwsgi, "i_am_the_spooler", bool)())
+    has_hooks = _is_on(uwsgi, _HOOKS)
+    if not uwsgi.worker_id():
+        if will_discard_threads() or not _UNHOOKED_FORKS.isdisjoint(uwsgi.opt):
+            return True
+        return not has_hooks and bool(uwsgi.masterpid() or uwsgi.numproc > 1)
+    # Without a master, the process that has loaded the application becomes worker 1, and then forks
+    # the other workers once.
+    is_forking = not (has_hooks or uwsgi.masterpid()) and uwsgi.worker_id() == 1
+    _has_forked_workers = not is_forking or all(each["pid"] for each in uwsgi.workers())
+    return not _has_forked_workers
+
+
+def will_discard_threads() -> bool:
+    """Return whether uWSGI will treat this process as a forked child once it has loaded the app.
+
+    `py-call-osafterfork` does that if there is no master. Python then frees the state of all other
+    threads, and one that is still running can crash the process.
+    """
+    if (uwsgi := _uwsgi()) is None or uwsgi.worker_id() or uwsgi.masterpid():
+        return False
+    return _is_on(uwsgi, "py-call-osafterfork") and not _is_on(uwsgi, _HOOKS)
+
+
+def _uwsgi() -> ModuleType | None:
+    module = sys.modules.get("uwsgi")
+    return module if hasattr(module, "worker_id") else None
+
+
+def _is_on(uwsgi: ModuleType, option: str) -> bool:
+    """Interpret a flag as uWSGI does. The last of several values counts."""
+    value: bool | bytes | list[bool | bytes] = uwsgi.opt.get(option, False)
+    last = value[-1] if isinstance(value, list) else value
+    return last if isinstance(last, bool) else last.lower() not in (b"false", b"off", b"no", b"0")
 
 
 def in_this_process(close: Callable[[], None]) -> Callable[[], None]:

@@ -9,12 +9,13 @@ import signal
 import socket
 import subprocess
 import sys
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
+import kvclient
 from tests.support.processes.nodes import until, wait_for_topology
 from tests.support.tiers import long_except
 
@@ -128,10 +129,7 @@ db = kvclient.Client({survivors.seeds!r}, timeout=60)
 def lock():
     with db.lock("preloading"):
         pass
-    try:
-        db.lock("preloading").acquire()
-    except RuntimeError:
-        pass
+    db.lock("preloading").acquire().release()
 settings.configure(CACHES=dict(default=dict(BACKEND="kvclient.django.KvnodeCache", LOCATION=URL)))
 for call in (
     db.ping,
@@ -162,3 +160,107 @@ os._exit(0)
     )
     output = ended.stdout + ended.stderr
     assert re.findall(r"threads: (\d+)", output) == ["1"] * 11, output
+
+
+_HOOKS = "py-call-uwsgi-fork-hooks"
+_AFTER_FORK = "py-call-osafterfork = true"
+_BEFORE_3_13 = pytest.mark.skipif(sys.version_info >= (3, 13), reason="the option crashes uWSGI")
+_HOLDER = """
+import kvclient, os, sys, uwsgi
+from kvclient._api import lease
+lease.RENEW_AFTER = 0.05 / 3600  # The lock is renewed often, and yet cannot expire.
+db = kvclient.Client({seeds!r}, timeout=60)
+held = db.lock({key!r}, ttl=3600).acquire()
+def report():
+    # Without Python's hooks, a child still lists the threads that its parent had at the fork.
+    if os.getpid() != loader:
+        os.write(2, b"forked with %d threads\\n" % len(sys._current_frames()))
+loader, uwsgi.post_fork_hook = os.getpid(), report
+def application(environ, start_response):
+    start_response("200 OK", [])
+    return []
+"""
+
+
+@contextmanager
+def _uwsgi(folder, source, *options):
+    """Run uWSGI with these lines of an ini file, and provide a function that reads its log."""
+    if find_spec("pyuwsgi") is None:
+        pytest.skip("runs only on Linux on x86-64, with pyuwsgi")
+    (folder / "preloaded.py").write_text(source)
+    lines = ["[uwsgi]", "module = preloaded", "http-socket = 127.0.0.1:0", "need-app = true"]
+    (folder / "uwsgi.ini").write_text("\n".join([*lines, *options, ""]))
+    command = [sys.executable, "-c", "import pyuwsgi; pyuwsgi.run()", "--ini", "uwsgi.ini"]
+    with (folder / "log").open("w") as log:
+        server = subprocess.Popen(
+            command,
+            cwd=folder,
+            env=os.environ | {"PYTHONMALLOC": "debug"},  # Using a freed thread state then crashes.
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            process_group=0,
+        )
+
+    def read_log():
+        text = (folder / "log").read_text()
+        assert server.poll() is None, text
+        return text
+
+    try:
+        yield read_log
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(server.pid, signal.SIGKILL)
+        server.wait()
+
+
+@pytest.mark.parametrize(
+    ("options", "forks"),
+    [
+        ([], 0),
+        (["processes = 3"], 2),
+        (["master = true"], 1),
+        (["master = true", f"{_HOOKS} = false"], 1),
+        (["master = true", f"{_HOOKS} = true", f"{_HOOKS} = Off"], 1),
+        (["master = true", f"{_HOOKS} = true"], 1),
+        (["master = false", "processes = 2"], 1),
+        pytest.param([_AFTER_FORK], 0, marks=_BEFORE_3_13),
+        pytest.param([_AFTER_FORK, "processes = 2"], 1, marks=_BEFORE_3_13),
+    ],
+    ids=str,
+)
+def test_a_lock_from_uwsgis_import_is_renewed_and_no_thread_runs_during_a_fork(
+    survivors, tmp_path, options, forks
+):
+    key = os.urandom(8).hex()
+    source = _HOLDER.format(seeds=survivors.seeds, key=key)
+    with (
+        _uwsgi(tmp_path, source, *options) as read_log,
+        kvclient.Client(survivors.seeds, timeout=60) as db,
+    ):
+        pid = until(lambda: re.search(r"worker 1 .*pid: (\d+)", read_log()), what="the start")[1]
+        until(lambda: read_log().count("forked with") == forks, what="the forks")
+        if "master = true" in options:
+            os.kill(int(pid), signal.SIGKILL)
+            until(lambda: read_log().count("forked with") > forks, what="the respawn")
+        assert {*re.findall(r"forked with (\d+)", read_log())} <= {"1"}
+        version = db.get_latest(key).version
+        until(lambda: db.get_latest(key).version > version, what="a renewal")
+        assert "Traceback" not in read_log()
+
+
+def test_without_ctypes_a_lock_that_would_hang_uwsgis_workers_is_refused(survivors, tmp_path):
+    source = f"""
+import kvclient, sys
+sys.modules["ctypes"] = None
+db = kvclient.Client({survivors.seeds!r}, timeout=60)
+try:
+    db.lock("refused").acquire()
+except RuntimeError as error:
+    print(error, "taken:", db.get_latest("refused"), flush=True)
+application = print
+"""
+    with _uwsgi(tmp_path, source, "master = true") as read_log:
+        until(lambda: "spawned uWSGI worker 1" in read_log(), what="the start")
+        assert "--lazy-apps taken: None" in read_log()
