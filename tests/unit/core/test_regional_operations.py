@@ -239,7 +239,9 @@ def test_a_cursor_has_expired_in_another_region_only_while_its_own_has_no_quorum
     cluster.put(KEY, b"v", scope=EU)
     for number in unreachable:
         cluster.disconnect(number)
+    began = cluster.now
     assert consumer.page(to=4, region="us").code is ErrorCode.CURSOR_EXPIRED
+    assert cluster.now - began < 500_000  # No round waits for a member that is down.
     assert consumer.page(to=4, region="eu").code is ErrorCode.UNAVAILABLE
     cluster.heal()
     assert [each.key for each in consumer.catch_up(to=4, region="us")] == [KEY]

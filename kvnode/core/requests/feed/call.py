@@ -226,7 +226,9 @@ class FeedCall:
             place, limit = places.get(member, Place(0, 0)), share if member in places else 0
             at.out.send(member, self._journal_request(place, limit)._replace(wake_ms=wake_ms))
         self._request_copies(share, at)
-        self._enter(CallPhase.JOURNALS, min(at.now + _RESPONSE_US, self._halfway(at)))
+        # A round awaits no member if the cursor's whole region is unreachable.
+        response_us = _RESPONSE_US if self._awaited else 0
+        self._enter(CallPhase.JOURNALS, min(at.now + response_us, self._halfway(at)))
 
     def _journal_request(self, place: Place, limit: int) -> JournalRequest:
         keeps = self.request.reports_expiries
