@@ -629,7 +629,7 @@ class Server:
         self._redis.on_resumed()
         if self._is_listening:
             self._listener.on_resumed()
-        self._inbound.end_streams()
+        self._inbound.on_resumed(seconds)
 
     def _turn_away(self) -> None:
         """Fail all pending requests, so that clients and peers try other nodes."""

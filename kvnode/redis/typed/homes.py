@@ -35,7 +35,7 @@ from kvnode.redis.state.terms import NO_TERMS, Allowance, Attempt, Terms
 from kvnode.redis.values.attempts import under_terms
 from kvnode.redis.values.reading_ahead import confirm_latches
 from kvnode.redis.values.wholes import as_whole
-from kvnode.runtime.peers.calls import CALL_BYTES_MAX, Respond
+from kvnode.runtime.peers.calls import CALL_BYTES_MAX, OVERDUE, Respond
 from kvproto.formats.released_texts import Carrier, decode_reason, encode_message
 from kvproto.peer_pb2 import HomeRequest, HomeResponse, HomeValue
 
@@ -321,6 +321,8 @@ def ping(session: Session, _: bytes, arguments: list[bytes]) -> Steps[Reply]:
 def serve(host: Host, data: bytes, respond: Respond) -> None:
     """Run another node's call in the background, and pass the encoded response to `respond`."""
     try:
+        if data == OVERDUE:
+            raise CommandError(f"{_name_of(host, host.node.number)} was suspended", "TRYAGAIN")
         request = HomeRequest.FromString(data)
         _require_willing(host, request, len(data))
     except DecodeError:

@@ -35,6 +35,8 @@ _OVERHEAD_BYTES = 256
 """The memory that a message needs besides its bytes."""
 NO_RESPONSE: Final = b""
 """Stands for a response that was lost, came too late or did not fit into its queue."""
+OVERDUE: Final = b""
+"""Stands for a request that has waited through a pause of the process, and must be declined."""
 
 OnResponse = Callable[[bytes | None], None]
 """Gets the response, `NO_RESPONSE`, or None if nothing of the request has left this node."""

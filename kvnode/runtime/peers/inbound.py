@@ -8,6 +8,7 @@ Invariants:
 - The handshake rejects a node of another cluster, a second live process with a node's id, and a
   copy of a data directory that is in use elsewhere (kvnode.runtime.peers.incarnations).
 - A hello that is meant for another node, or comes from a copy, changes nothing on this node.
+- No request that has waited through a pause of the process runs.
 - A request made under an older topology is rejected, and the reply carries the newer topology.
 """
 
@@ -47,7 +48,7 @@ from kvnode.runtime.clients.conditional_results import without_value
 from kvnode.runtime.outbox import InFlight, Reader, ReplyQueue
 from kvnode.runtime.peers import incarnations
 from kvnode.runtime.peers.addresses import announced_address
-from kvnode.runtime.peers.calls import NO_RESPONSE, NOTICES_MAX, Pieces, Respond
+from kvnode.runtime.peers.calls import NO_RESPONSE, NOTICES_MAX, OVERDUE, Pieces, Respond
 from kvnode.runtime.peers.codec import BadFrame, PeerCodec, parse_frame, parse_hello
 from kvnode.runtime.peers.handshakes import new_hello
 from kvnode.runtime.peers.latches import IncomingLatches
@@ -66,6 +67,10 @@ OnPublications = Callable[[Sequence[Publication], Callable[[], None]], None]
 """Delivers a batch of published messages, and then calls its second argument."""
 OnCall = Callable[[bytes, Respond], object]
 """Runs a request, and passes the response to its second argument."""
+_DRAIN_US = 50_000
+"""After a pause, the time in which a stream's waiting frames are read, or a response is sent."""
+_WAITS = 2.5
+"""A peer in the same region waits for its calls for a little more than this times `silence_ms`."""
 
 
 class InboundLink:
@@ -88,6 +93,9 @@ class InboundLink:
         self.received_us = service.clock.now_us()
         self.asked_us = 0
         """When the peer was asked for a heartbeat, because another process claims its id."""
+        self.is_overdue = False
+        """Whether the stream has lasted through a pause, and stays open only to answer calls."""
+        self._running_calls, self._responded_us = 0, -_DRAIN_US
         self.needs_topology = False
         self.needs_heartbeat = False
         self.has_undelivered_batch = False
@@ -135,8 +143,26 @@ class InboundLink:
         if self.reader is not None:
             self.reader.cancel()
 
-    def respond(self, call_id: int, response: bytes) -> bool:
-        """Queue the response to a call. Return False if the stream has ended."""
+    def on_resumed(self, seconds: float) -> None:
+        """End the stream after a pause, unless the peer is still waiting for its calls."""
+        self.is_overdue, self.received_us = True, self._service.clock.now_us()
+        if 1_000 * seconds > (1 if self._remote_region else _WAITS) * self._limits.silence_ms:
+            self.end()
+
+    @property
+    def is_answering(self) -> bool:
+        """Whether a call is running, or its response may not have been sent yet."""
+        is_recent = self._service.clock.now_us() - self._responded_us < _DRAIN_US
+        return self._running_calls > 0 or is_recent
+
+    def begin_call(self, call_id: int) -> Respond:
+        """Return the function that takes the response to a call."""
+        self._running_calls += 1
+        return partial(self._respond, call_id)
+
+    def _respond(self, call_id: int, response: bytes) -> bool:
+        self._running_calls -= 1
+        self._responded_us = self._service.clock.now_us()
         self.calls.respond(call_id, response)
         return not self.outgoing.is_closed
 
@@ -226,7 +252,7 @@ class InboundLinks:
         pump: Receives the requests, and provides the clock.
         limits: The node's limits.
         overrides: Replaces the topology's addresses of some peers.
-        check_pause: Called before each frame is read. It calls `end_streams` if the process has
+        check_pause: Called before each frame is read. It calls `on_resumed` if the process has
             been paused.
         on_publications: Receives the messages that Redis clients have published on other nodes.
         on_call: Receives the other nodes' calls (kvnode.runtime.peers.calls).
@@ -285,6 +311,25 @@ class InboundLinks:
         for accepted in list(self._streams.values()):
             accepted.end()
         self._pump.submit(ContactLost())
+
+    def on_resumed(self, seconds: float) -> None:
+        """After a pause, end every accepted stream as soon as it has answered its calls.
+
+        A peer repeats its other requests elsewhere, but cannot repeat an unanswered call.
+        """
+        for accepted in list(self._streams.values()):
+            accepted.on_resumed(seconds)
+        self._pump.submit(ContactLost())
+        self.clock.call_later(_DRAIN_US / 1e6, self._end_overdue)
+
+    def _end_overdue(self) -> None:
+        overdue = [each for each in self._streams.values() if each.is_overdue]
+        busy = {each.number for each in overdue if each.is_answering}
+        for accepted in overdue:
+            if accepted.number not in busy:  # The end of either stream would end the peer's calls.
+                accepted.end()
+        if busy:
+            self.clock.call_later(_DRAIN_US / 1e6, self._end_overdue)
 
     def broadcast_topology(self) -> None:
         """Send the new topology to every peer now, ahead of any reply that depends on it.
@@ -489,6 +534,10 @@ class InboundLinks:
         if accepted.outgoing.is_closed:
             return False
         frame = parse_frame(data)
+        if accepted.is_overdue:
+            for call_id, _ in accepted.calls.take(frame):
+                self._on_call(OVERDUE, accepted.begin_call(call_id))
+            return False
         accepted.received_us = self.clock.now_us()
         self.local.headers.take(frame)
         accepted.needs_topology |= self.local.headers.is_older(frame)
@@ -520,7 +569,7 @@ class InboundLinks:
         for notice in frame.notices:
             self._on_notice(accepted.number, notice)
         for call_id, request in accepted.calls.take(frame):
-            self._on_call(request, partial(accepted.respond, call_id))
+            self._on_call(request, accepted.begin_call(call_id))
 
     def _take_publications(self, accepted: InboundLink, frame: peer_pb2.PeerFrame) -> None:
         if accepted.has_undelivered_batch:

@@ -4,6 +4,9 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from functools import partial
+from itertools import count
+from signal import SIGTERM
 
 import grpc
 import pytest
@@ -75,23 +78,54 @@ def test_only_the_unary_calls_that_have_timed_out_are_dropped(cluster, db):
     assert db.get_many(waiting + expired, r=3) == [b"v"] * 40 + [None] * 40
 
 
-@pytest.mark.parametrize(("name", "seconds"), [("n1", 0.5), ("n2", 1.5), ("n3", 4)])
-def test_pushes_wait_for_their_node_and_are_stored_once(cluster, db, name, seconds):
-    lists, stop = [db.list(f"jobs:{name}:{n}") for n in range(8)], threading.Event()
+def push_through(db, name, fault, redis_addresses=()):
+    """Push to several lists during a fault, and check that each push is stored once."""
+    keys, stop = [f"jobs:{name}:{n}" for n in range(8)], threading.Event()
 
-    def push(jobs):
+    def push(append):
         pushed = []
         while not stop.is_set():
-            pushed.append(b"%d" % len(pushed))
-            jobs.append(pushed[-1])
+            pushed.append(b"%d" % next(numbers))
+            append(pushed[-1])
         return pushed
 
-    with ThreadPoolExecutor(len(lists)) as pool:
-        pushing = [pool.submit(push, each) for each in lists]
+    with ExitStack() as stack, ThreadPoolExecutor(32) as pool:
+        numbers, appends = count(), [db.list(key).append for key in keys]
+        for address in redis_addresses:
+            clients = [stack.enter_context(RespClient(address)) for _ in keys]
+            appends += [partial(rpush, *pair) for pair in zip(clients, keys, strict=True)]
+        pushing = [pool.submit(push, each) for each in appends]
         try:
-            until(lambda: all(map(len, lists)), what="the first pushes")
-            with paused(cluster, name, seconds):
-                pass
+            until(lambda: all(map(db.list, keys)), what="the first pushes")
+            fault()
         finally:
             stop.set()
-        assert [each.result() for each in pushing] == [list(each) for each in lists]
+        pushed = sorted(item for each in pushing for item in each.result())
+    until(
+        lambda: sorted(item for key in keys for item in db.list(key)) == pushed,
+        what="each pushed item",
+    )
+
+
+def rpush(client, key, item):
+    reply = client("RPUSH", key, item)
+    assert isinstance(reply, int), reply
+
+
+def pause(cluster, name, seconds):
+    with paused(cluster, name, seconds):
+        pass
+
+
+@pytest.mark.parametrize(("name", "seconds"), [("n1", 0.5), ("n2", 4)])
+def test_pushes_wait_for_their_paused_node(cluster, db, name, seconds):
+    push_through(db, name, lambda: pause(cluster, name, seconds))
+
+
+def test_pushes_through_other_nodes_wait_for_a_lists_paused_home(cluster, db):
+    addresses = [cluster.node(name).address for name in ("n1", "n2")]
+    push_through(db, "home", lambda: pause(cluster, "n3", 1.5), addresses)
+
+
+def test_an_orderly_restart_fails_no_push(cluster, db):
+    push_through(db, "stop", lambda: (cluster.kill("n1", signal=SIGTERM), cluster.start("n1")))

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.sim.run import run
 from tests.sim.workloads.generate import RETRY_SEEDS, generate
-from tests.sim.workloads.retry_plans import FAULTS
+from tests.sim.workloads.retry_plans import CLIENTS, FAULTS, ONSET_US, calls_around, with_fault
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
 from tests.support.tiers import long_except
@@ -24,6 +26,20 @@ def test_random_plan_of_retried_calls_breaks_no_invariant(number):
     violation = verdict.violation
     assert violation is None, f"{violation.message}\npython -m tests.sim --seed {seed} --shrink"
     assert verdict.faults.total() >= 1
+
+
+@pytest.mark.parametrize("for_us", [500_000, 1_500_000, 2_200_000])
+def test_a_short_pause_fails_no_push(for_us):
+    push = calls_around(1, 3, 1, ONSET_US, for_us)[0]
+    calls = [
+        replace(
+            push, id=f"c{n}", key=f"&queue.list.{n % 4}", at=1 + n % 3, client=n % CLIENTS,
+            at_us=ONSET_US - 20_000 + 100 * n * n, commands=(f"append j{n}",),
+        )
+        for n in range(48)
+    ]  # fmt: skip
+    verdict = run(with_fault(run_seed(), 3, "pause", 1, for_us, calls))
+    assert (verdict.violation, verdict.operations["append() ok"]) == (None, len(calls))
 
 
 def test_a_plan_of_retried_calls_has_the_same_trace_in_each_run():

@@ -24,6 +24,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+from kvclient._transport import cluster_connection
 from kvproto.process import real_time
 from kvproto.transport import stream
 from tests.sim.bugs.planted import Mutant, Place, planted
@@ -156,9 +157,11 @@ def _system_calls() -> list[Place]:
     ]
     prefixes = (
         "kvnode.runtime.clock", "kvnode.runtime.clients.", "kvnode.redis.", "kvclient._base.clock",
-        "kvclient._calls.", "kvclient._api.containers.", "kvclient._transport.command_",
+        "kvclient._calls.", "kvclient._api.containers.", "kvclient._transport.cluster_connection",
     )  # fmt: skip
-    return [(stream, "resolve", _resolve), (stream, "_shut", lambda _: None)] + [
+    places: list[Place] = [(stream, "resolve", _resolve), (stream, "_shut", lambda _: None)]
+    places.append((cluster_connection, "Random", lambda: _running().random))
+    return places + [
         (module, name, virtual)
         for path, module in sorted(sys.modules.items())
         if path.startswith(prefixes)

@@ -440,7 +440,7 @@ class Host:
     def resume(self) -> None:
         """Resume a paused process, which then handles the queued events in order.
 
-        After a long pause it first closes its accepted streams, and drops their frames.
+        After a long pause it drops the requests of its peers, and closes their streams.
         """
         if self._frozen is None:
             return
@@ -450,7 +450,7 @@ class Host:
         assert self.transport is not None
         if world.now_us - self._paused_us > 1_000 * world.limits.silence_ms + _PULSE_US:
             self.resumed_us = world.now_us
-            self.transport.inbound.end_streams()
+            self.transport.inbound.on_resumed((world.now_us - self._paused_us) / 1e6)
             if self.redis is not None:
                 self.soon(self.redis.service.on_resumed)
         for act, args in frozen:
