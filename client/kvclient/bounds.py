@@ -72,7 +72,7 @@ class Bounds:
             longer. High latency means that the machines are busy, so larger messages pay off.
         flush_most_ms: The upper limit of the wait that `flush_share` gives.
         silence_ms: A node with outstanding requests is suspected if it sends nothing for this long.
-            A call on a typed key leaves such a node after twice this time.
+            A call on a typed key leaves such a node after twice this time, if it can be repeated.
         reset_ms: The connection to a suspected node is reopened after this long without a response.
         remote_silence_ms: The minimum of `silence_ms` and `probe_ms` for a node in another region.
         remote_reset_ms: The minimum of `reset_ms` for a node in another region.

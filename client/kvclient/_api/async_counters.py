@@ -41,7 +41,7 @@ class AsyncCounters(KeyspaceView[AsyncConnection]):
                 timeout.
 
         Returns:
-            The new count. Concurrent callers can get the same number, so do not use it as an id.
+            The new count. Different clients can get the same number, so do not use it as an id.
 
         Raises:
             InvalidRequest: The key holds a value that is not an integer, or `by` is too large.

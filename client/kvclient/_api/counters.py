@@ -42,7 +42,7 @@ class Counters(KeyspaceView[Connection]):
                 timeout.
 
         Returns:
-            The new count. Concurrent callers can get the same number, so do not use it as an id.
+            The new count. Different clients can get the same number, so do not use it as an id.
 
         Raises:
             InvalidRequest: The key holds a value that is not an integer, or `by` is too large.
