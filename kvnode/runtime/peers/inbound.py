@@ -320,7 +320,8 @@ class InboundLinks:
         for accepted in list(self._streams.values()):
             accepted.on_resumed(seconds)
         self._pump.submit(ContactLost())
-        self.clock.call_later(_DRAIN_US / 1e6, self._end_overdue)
+        if not all(each.outgoing.is_closed for each in self._streams.values()):
+            self.clock.call_later(_DRAIN_US / 1e6, self._end_overdue)
 
     def _end_overdue(self) -> None:
         overdue = [each for each in self._streams.values() if each.is_overdue]
