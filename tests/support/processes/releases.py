@@ -41,6 +41,7 @@ RELEASES = {
         Release("0.4.0", "bdb11db7", "0.4.0", (*_SECOND_KINDS, "conditionals", "typed_keys")),
         Release("0.5.0", "f36206de", "0.5.0", (*_SECOND_KINDS, "conditionals", "typed_keys")),
         Release("0.6.0", "e3bd5900", "0.6.0", (*_SECOND_KINDS, "conditionals", "typed_keys")),
+        Release("0.7.0", "ba893165", "0.7.0", (*_SECOND_KINDS, "conditionals", "typed_keys")),
     )
 }
 
