@@ -26,8 +26,7 @@ def nodes():
 
 @pytest.fixture(scope="module")
 def new_caller(nodes):
-    # The first attempt must not expire, even on a busy machine.
-    with callers_of(nodes, silence_ms=1_000) as new:
+    with callers_of(nodes) as new:
         yield lambda row: new([row])[0]
 
 

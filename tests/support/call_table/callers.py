@@ -7,7 +7,8 @@ import reprlib
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
+
+import grpc
 
 from kvclient import Bounds, Client, Topology, Uncertain
 from kvclient.testing import Cluster
@@ -19,7 +20,7 @@ TARGET = "n1"
 """The node that gets each call first, and suffers the fault."""
 TIMEOUT_S = 30
 _CALLERS_PER_CLIENT = 16
-_BOUNDS = Bounds(company_operations=0)
+TO_FIRST_REPLICA = Bounds(company_operations=0)
 """A call goes to its key's first replica, even if the client is about to write to another one."""
 
 _brief = reprlib.Repr()
@@ -32,23 +33,41 @@ class Caller:
     Attributes:
         request: The call's request, once the tap has been armed.
         was_hit: Whether the fault is known to have hit the call in flight.
-        problems: What has gone wrong so far.
+        steps: Each step that has ended, with the error that it raised, or None.
+        wrong: The wrong results and wrong states that have been found.
         allowed: The states in which the data may be in the end.
-        is_certain: Whether all calls have succeeded.
         began_at: The monotonic time at which the row's call began.
         returned_at: The time at which it returned or raised, or None.
     """
 
-    def __init__(self, row: Row, key: str, tap: Tap, db: Client) -> None:
+    def __init__(self, row: Row, key: str, tap: Tap, db: Client, stock: object = None) -> None:
         self.row, self.key, self.tap = row, key, tap
         self.handle = row.subject.open(db, key)
-        self._needle = row.request or row.subject.routed_by(key)
+        self._stock = stock
+        # A new connection begins with a greeting, and the empty needle matches that.
+        self._needle = b"" if row.is_first_call else row.request or row.subject.routed_by(key)
         self.request, self.was_hit = Request(), True
-        self.problems: list[str] = []
+        self.steps: dict[str, str | None] = {}
+        self.wrong: list[str] = []
+        self._forbidden_errors: list[str] = []
         self.allowed = [row.before]
-        self.is_certain = True
         self.began_at = 0.0
         self.returned_at: float | None = None
+
+    @property
+    def errors(self) -> list[str]:
+        """The errors that the steps have raised."""
+        return [f"{step} raised {error}" for step, error in self.steps.items() if error]
+
+    @property
+    def is_certain(self) -> bool:
+        """Whether all steps have succeeded."""
+        return not self.errors
+
+    @property
+    def problems(self) -> list[str]:
+        """All that has gone wrong, except for an `Uncertain` that the row allows."""
+        return [*self._forbidden_errors, *self.wrong]
 
     def prepare(self) -> None:
         """Write the state that the call must find. This also opens the call's connections."""
@@ -66,14 +85,12 @@ class Caller:
         row, self.began_at = self.row, time.monotonic()
         with self._step("the call", row.state_after_call, row.may_be_uncertain):
             try:
-                result = row.call(self.handle, self.key)
+                result = row.call(self._stock if row.connect else self.handle, self.key)
             finally:
                 self.tap.disarm(self._needle)
                 self.returned_at = time.monotonic()
             if row.returns != result:
-                self.problems.append(
-                    f"returned {_brief.repr(result)}, not {_brief.repr(row.returns)}"
-                )
+                self.wrong.append(f"returned {_brief.repr(result)}, not {_brief.repr(row.returns)}")
         if not self.is_certain or row.is_read:
             return
         with self._step("the read after the call", row.state_after_call):
@@ -95,7 +112,7 @@ class Caller:
     def _compare(self, when: str, state: object) -> None:
         if state not in self.allowed:
             expected = " or ".join(map(_brief.repr, self.allowed))
-            self.problems.append(f"{when} the data was {_brief.repr(state)}, not {expected}")
+            self.wrong.append(f"{when} the data was {_brief.repr(state)}, not {expected}")
 
     @contextmanager
     def _step(self, what: str, state: object, may_be_uncertain: bool = False) -> Iterator[None]:
@@ -103,21 +120,27 @@ class Caller:
             yield
         except Exception as error:  # noqa: BLE001 (the table reports all its cells)
             partly = self.row.subject.partly(self.allowed[0], state) if may_be_uncertain else ()
-            self.allowed, self.is_certain = [*self.allowed, *partly, state], False
+            self.allowed, self.steps[what] = [*self.allowed, *partly, state], _describe(error)
             if not (may_be_uncertain and isinstance(error, Uncertain)):
-                self.problems.append(f"{what} raised {_brief.repr(error)}")
+                self._forbidden_errors.append(self.errors[-1])
         else:
-            self.allowed = [state]
+            self.allowed, self.steps[what] = [state], None
+
+
+def _describe(error: Exception) -> str:
+    is_grpc = isinstance(error, grpc.Call)
+    text = f"{error.code().name}: {error.details()}" if is_grpc else str(error)
+    return f"{type(error).__name__}({text[: _brief.maxother]})"
 
 
 @contextmanager
 def callers_of(
-    cluster: Cluster, **bounds: float
+    cluster: Cluster, bounds: Bounds = TO_FIRST_REPLICA
 ) -> Iterator[Callable[[Iterable[Row]], list[Caller]]]:
     """Yield a function that returns new callers for rows, whose calls go to `TARGET` first.
 
     Callers share clients, unless their taps must let other requests pass before they hold one.
-    `bounds` replaces fields of the clients' `Bounds`.
+    A stock client has a tap to itself.
     """
     nodes = {name: cluster.node(name).address for name in cluster.ids}
     with cluster.client(timeout=TIMEOUT_S) as db:
@@ -134,7 +157,7 @@ def callers_of(
 
     def connect(*, is_exclusive: bool = False) -> tuple[Tap, Client]:
         tap = open_tap(is_exclusive=is_exclusive)
-        client = Client(tap.url, timeout=TIMEOUT_S, bounds=replace(_BOUNDS, **bounds))
+        client = Client(tap.url, timeout=TIMEOUT_S, bounds=bounds)
         return tap, clients.enter_context(client)
 
     def shared_clients() -> Iterator[tuple[Tap, Client]]:
@@ -146,7 +169,12 @@ def callers_of(
         for row in rows:
             is_alone = row.request or row.subject.is_roaming or row.subject.is_large
             tap, db = connect(is_exclusive=row.subject.is_roaming) if is_alone else next(shared)
-            callers.append(Caller(row, key_for(row.subject), tap, db))
+            stock = None
+            if row.connect:
+                tap = open_tap()
+                opening = row.connect(tap.target_address, is_lazy=row.is_first_call)
+                stock = clients.enter_context(opening)
+            callers.append(Caller(row, key_for(row.subject), tap, db, stock))
         return callers
 
     with tapping(nodes, TARGET) as open_tap, ExitStack() as clients:

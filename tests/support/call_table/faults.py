@@ -1,12 +1,14 @@
 """The columns of the table: how each fault is made to hit all calls while they are in flight.
 
-Each function runs the callers, and ends its fault only after they have made their opposite changes.
-It also notes which calls the fault has missed, because a busy machine sent them too late.
+Each function runs the callers, and notes which calls the fault has missed, because a busy machine
+sent them too late. One of `FAULTS` ends only after the callers have made their opposite changes.
+One of `PAUSES` ends by itself, while the calls are in flight.
 """
 
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
@@ -19,10 +21,15 @@ from tests.support.processes.nodes import until
 from tests.support.processes.sicknesses import SICKNESSES
 
 Callers = Sequence[Caller]
+Fault = Callable[[Cluster, Callers], None]
 Cause = Callable[[Cluster, str], AbstractContextManager[None]]
 
 _PEER_DELAY_MS = 25
 """The delay of the target's links until a fault strikes, so that it finds calls half done."""
+_GATHER_S = 0.3
+"""How long a request is held before a pause, while others arrive. A client cannot tell held traffic
+from a paused node, so this time adds to the pause. The pause misses a later request.
+"""
 
 
 @contextmanager
@@ -50,10 +57,20 @@ def _running(callers: Callers) -> Iterator[Callable[[Callers, Held], None]]:
         list(runs)
 
 
-def _wait_for_requests(callers: Callers) -> None:
+def _wait_for_requests(callers: Callers, within_s: float = 2) -> None:
     """Wait until the target has each request, or its call has evidently gone elsewhere."""
     with suppress(AssertionError):
-        until(lambda: all(x.request.seen.is_set() or x.returned_at for x in callers), within_s=2)
+        until(
+            lambda: all(x.request.seen.is_set() or x.returned_at for x in callers),
+            within_s=within_s,
+        )
+
+
+def _gather_requests(callers: Callers, within_s: float) -> None:
+    """Wait for the first request, and then only briefly for the others."""
+    with suppress(AssertionError):
+        until(lambda: not callers or any(x.request.seen.is_set() for x in callers), within_s=2)
+    _wait_for_requests(callers, within_s)
 
 
 def _release(callers: Callers, held: Held) -> None:
@@ -151,7 +168,55 @@ def _delay_requests(_cluster: Cluster, callers: Callers) -> None:
     _require(callers, lambda each: each.was_hit and each.request.delivered.wait(1))
 
 
-FAULTS: dict[str, Callable[[Cluster, Callers], None]] = {
+def _pause_on_arrival(seconds: float, cluster: Cluster, callers: Callers) -> None:
+    """Let each request arrive during a pause. The client may retry it elsewhere."""
+    early, other = _early_and_other(callers)
+    with _running(callers) as start:
+        start(early, Held.REQUEST | Held.RETRIES)
+        _gather_requests(early, _GATHER_S)
+        with _paused(cluster, seconds):
+            _require(early, lambda each: not each.returned_at)
+            _release(early, Held.REQUEST | Held.RETRIES)
+            start(other, Held.NOTHING)
+        _require(callers, _was_delivered)
+        cluster.resume(TARGET)
+
+
+def _pause_in_mid_call(seconds: float, cluster: Cluster, callers: Callers) -> None:
+    """Pause the node when it has every request and no client has its reply.
+
+    The stock clients start last, so that the node is still working on their calls.
+    """
+    python, stock = [x for x in callers if not x.row.connect], [x for x in callers if x.row.connect]
+    cluster.slow(TARGET, _PEER_DELAY_MS)
+    with _running(callers) as start:
+        for some, within_s in [(python, _GATHER_S), (stock, _GATHER_S / 3)]:
+            start(some, Held.REPLY | Held.RETRIES)
+            _gather_requests(some, within_s)
+        _require(callers, _was_delivered)
+        with _paused(cluster, seconds):
+            _require(callers, lambda each: not each.returned_at)
+            cluster.slow(TARGET, 0)
+            _release(callers, Held.RETRIES)
+        cluster.resume(TARGET)
+        _release(callers, Held.REPLY)
+
+
+@contextmanager
+def _paused(cluster: Cluster, seconds: float) -> Iterator[None]:
+    """Pause the target, and leave the block once it is time to resume it."""
+    cluster.pause(TARGET)
+    ends_at = time.monotonic() + seconds
+    yield
+    time.sleep(max(0, ends_at - time.monotonic()))
+
+
+PAUSES: dict[str, Fault] = {
+    f"pause_{seconds}s{when}": partial(pause, seconds)
+    for seconds in (0.5, 1.5, 3)
+    for when, pause in [("", _pause_on_arrival), ("_in_mid_call", _pause_in_mid_call)]
+}
+FAULTS: dict[str, Fault] = {
     "kill": partial(_in_mid_call, SICKNESSES["dead"].cause, _reset),
     "graceful_restart": partial(_in_mid_call, _restarting, partial(_release, held=Held.REPLY)),
     "freeze": partial(_on_arrival, SICKNESSES["frozen"].cause),

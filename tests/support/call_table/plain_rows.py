@@ -65,20 +65,28 @@ def _read_expiry(space, key):
     return (ttl := space.ttl(key)) and ttl != math.inf
 
 
+def _itself(db, _key):
+    return db
+
+
+VALUES = Subject(open=_itself, read=_read_values, change=_change_values, empty={})
+REGISTER = Subject(open=_itself, read=_read_latest, change=_change_conditionally, empty=None)
+EXPIRY = Subject(open=_itself, read=_read_expiry, change=_change_expiry, empty=None)
+COUNTER = Subject(
+    open=_itself,
+    read=lambda space, key: space.get_count(key),
+    change=lambda space, key, old, new: space.incr(key, new - old),
+    empty=0,
+)
+
+
 def _rows_of_keys(cls: str, open_: Callable) -> Iterator[Row]:
     """Yield the rows of those methods for single keys and batches that the class has."""
     is_view, is_collection = cls.startswith("Typed"), cls.endswith("Collection")
     old, new = ("old", "new value") if is_view else (b"old", b"new value")
     read = _read_entries if is_collection else _read_values
-    values = Subject(open=open_, read=read, change=_change_values, empty={})
-    register = Subject(open=open_, read=_read_latest, change=_change_conditionally, empty=None)
-    expiry = Subject(open=open_, read=_read_expiry, change=_change_expiry, empty=None)
-    counter = Subject(
-        open=open_,
-        read=lambda space, key: space.get_count(key),
-        change=lambda space, key, old, new: space.incr(key, new - old),
-        empty=0,
-    )
+    values = replace(VALUES, open=open_, read=read)
+    register, expiry, counter = (replace(x, open=open_) for x in (REGISTER, EXPIRY, COUNTER))
 
     def row(name, call, returns, after=UNCHANGED, *, on=(values, _OLD), **more):
         def call_view(space, key):
@@ -253,9 +261,7 @@ def _feed_rows() -> Iterator[Row]:
 
 
 def _large_value_rows() -> Iterator[Row]:
-    values = Subject(
-        open=lambda db, _key: db, read=_read_values, change=_change_values, empty={}, is_large=True
-    )
+    values = replace(VALUES, is_large=True)
     large, other = {"": _LARGE}, {"": _LARGE[::-1]}
     yield Row("Client.put large", values, other, lambda x, k: x.put(k, _LARGE), ANY, large)
     yield Row("Client.get large", values, large, lambda x, k: x.get(k), _LARGE)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any
 
@@ -69,6 +70,9 @@ class Row:
         may_be_uncertain: Whether the manual lists the call among those that one fault can make
             uncertain.
         undo_may_be_uncertain: The same for the opposite change.
+        connect: Opens a stock client, given a node's address. The call then gets that client in
+            place of the handle. All other steps still use the Python client.
+        is_first_call: Whether the stock client opens its connection only with the call.
     """
 
     name: str
@@ -82,6 +86,8 @@ class Row:
     request: bytes = b""
     may_be_uncertain: bool = False
     undo_may_be_uncertain: bool = False
+    connect: Callable[..., AbstractContextManager[Any]] | None = None
+    is_first_call: bool = False
 
     @property
     def method(self) -> str:

@@ -118,7 +118,9 @@ class Tap:
         """The connections that have carried a needle."""
         self._servers = asyncio.run_coroutine_threadsafe(self._listen(nodes), loop).result()
         ports = [server.sockets[0].getsockname()[1] for server in self._servers]
-        self.url = format_url([f"127.0.0.1:{port}" for port in ports], nodes=",".join(nodes))
+        addresses = [f"127.0.0.1:{port}" for port in ports]
+        self.url = format_url(addresses, nodes=",".join(nodes))
+        self.target_address = addresses[[*nodes].index(target)]
 
     def arm(self, needle: bytes, held: Held) -> Request:
         """Search the requests for `needle`, and hold traffic back from the first match on."""
