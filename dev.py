@@ -261,10 +261,15 @@ def soak(args: list[str]) -> None:
 
 
 def released(args: list[str]) -> None:
-    """Run the latest release's tests of the client, the kit and the CLI against this code."""
+    """Run the latest release's tests, then compare calls; calls: only that; ARGS: pytest ARGS."""
     setup("dev")
     os.chdir(ROOT)
-    become("python", "-m", "tests.released", *(args or PARALLEL))
+    if not args:
+        run("python", "-m", "tests.released", *PARALLEL)
+    if args[:1] in ([], ["calls"]):
+        become("python", "-m", "tests.released.calls", *args[1:])
+    else:
+        become("python", "-m", "tests.released", *args)
 
 
 def lock(args: list[str]) -> None:

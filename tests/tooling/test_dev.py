@@ -195,6 +195,24 @@ def test_a_tier_runs_its_checks_and_its_tests(ending, monkeypatch, capfd, args, 
     assert run_test_verb(monkeypatch, capfd, *args) == (checks, [command])
 
 
+@pytest.mark.parametrize(
+    ("args", "expected"),
+    [
+        ([], [("tests.released", *dev.PARALLEL), ("tests.released.calls",)]),
+        (["calls", "--faults", "kill"], [("tests.released.calls", "--faults", "kill")]),
+        (["-k", "put"], [("tests.released", "-k", "put")]),
+    ],
+)
+def test_the_verb_released_runs_the_old_tests_and_compares_the_calls(monkeypatch, args, expected):
+    commands = []
+    monkeypatch.setattr(dev, "setup", lambda kind: None)
+    monkeypatch.chdir(ROOT)
+    for name in ("run", "become"):
+        monkeypatch.setattr(dev, name, lambda *words: commands.append(words[2:]))
+    dev.released(args)
+    assert commands == expected
+
+
 def test_a_failed_check_shows_its_output_and_fails_the_run(ending, monkeypatch, capfd) -> None:
     ending("check*) exit 3;;")
     with pytest.raises(SystemExit, match=r"1 of \d+ checks failed"):
