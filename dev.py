@@ -46,8 +46,10 @@ CHECKS = (
 """The static checks that run before pytest. The first takes longer than all the others."""
 
 PYTEST = ("python", "-m", "pytest")
-WORKERS = min((os.cpu_count() or 1) + 2, 8)
-"""There are more workers than cores, because tests of real clusters often wait."""
+WORKERS = min(os.cpu_count() or 1, 8)
+"""Each worker runs its own cluster. With more clusters than cores, nodes wait so long for a core
+that they suspect each other under the default settings.
+"""
 PARALLEL = ("--numprocesses", str(WORKERS), "--dist", "loadfile", "--no-loadscope-reorder")
 """A file's tests stay on one worker, because they may share a cluster."""
 TIERS = {

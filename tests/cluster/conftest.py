@@ -20,7 +20,7 @@ from kvclient.testing import files
 from tests.support.processes import tiny_store
 from tests.support.processes.forkserver import forking
 from tests.support.processes.forkserver_main import CHEAP_HASHES
-from tests.support.processes.nodes import LIVING, NO_SUSPICION, Nodes, until
+from tests.support.processes.nodes import LIVING, Nodes, until
 from tests.support.scale import is_soak
 
 Cluster = Callable[..., Nodes]
@@ -170,7 +170,7 @@ def survivors(_survivors: Nodes) -> Nodes:
 @pytest.fixture(scope="module")
 def trio(module_cluster: Cluster) -> Nodes:
     """Provide three nodes shared by a module. Tests must leave them healthy."""
-    return module_cluster(settings=NO_SUSPICION)
+    return module_cluster()
 
 
 @pytest.fixture(scope="module")

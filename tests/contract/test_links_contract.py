@@ -128,6 +128,7 @@ class RealNetwork(Network):
         super().__init__()
         self._runner = asyncio.Runner()
         self._stack = AsyncExitStack()
+        # The event loop stops between a test's steps, which the nodes would take for a pause.
         self._servers = self._runner.run(self._start(Cluster(directory, 3, NO_SUSPICION)))
         for number, node in self._servers.items():
             node._pump.submit = self.intercept(number, node._pump.submit)

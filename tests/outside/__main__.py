@@ -35,6 +35,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         source = args.source or suites.download(suite.package, folder / "source")
+        # The outside tests repeat no command, and each outcome must match the recorded one.
         with closing(Nodes(folder / "cluster", 3, settings=NO_SUSPICION)) as nodes:
             nodes.start()
             nodes.wait_linked()

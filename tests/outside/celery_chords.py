@@ -30,6 +30,7 @@ def main() -> None:
         subprocess.run(
             [python, "-m", "pip", "install", "-q", f"celery[redis]=={version}"], check=True
         )
+        # Each task must run exactly once, and Celery repeats a command that a stall has failed.
         with closing(Nodes(folder / "cluster", 3, settings=NO_SUSPICION)) as nodes:
             nodes.start()
             nodes.wait_linked()

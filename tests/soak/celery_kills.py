@@ -69,6 +69,7 @@ def _wait_for(programs: Programs, count: int) -> bool:
 def run(folder: Path, tasks: int, kills: int, *, is_graceful: bool) -> bool:
     """Run the scenario in a directory, report its counts, and return whether it has passed."""
     with ExitStack() as stack:
+        # The counts of lost and repeated tasks must be due to the kills alone.
         nodes = stack.enter_context(closing(Nodes(folder / "cluster", 3, settings=NO_SUSPICION)))
         nodes.start()
         nodes.wait_linked()

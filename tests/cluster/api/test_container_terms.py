@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import kvclient
-from kvclient import Bounds, Unavailable, Uncertain
+from kvclient import Unavailable, Uncertain
 from kvclient.testing import Cluster
 from tests.support.processes.nodes import until
 
@@ -86,8 +86,8 @@ def test_concurrent_writes_with_a_ttl_keep_it_through_a_kill_and_expire_with_the
 
 
 def test_resolve_completes_typed_writes_once_and_leaves_later_ones_alone(kit):
-    route, bounds = kit.route(), Bounds(silence_ms=1_000)  # A busy node needs a long attempt.
-    with kit.client(timeout=30) as db, kvclient.Client(route.url, timeout=30, bounds=bounds) as far:
+    route = kit.route()
+    with kit.client(timeout=30) as db, kvclient.Client(route.url, timeout=30) as far:
         db.list("jobs").extend([b"first", b"second"])
         calls = {
             "incr": lambda **x: far.hash("cart").incr("figs", 2, **x),

@@ -12,7 +12,7 @@ import kvclient
 from kvnode.cli.cluster import target
 from kvnode.cli.main import main
 from kvproto import kv_pb2
-from tests.support.processes.nodes import NO_SUSPICION, Nodes, until
+from tests.support.processes.nodes import Nodes, until
 
 pytestmark = pytest.mark.slow
 
@@ -35,7 +35,7 @@ def pages(nodes: Nodes, name: str, **fields: object) -> Iterator[kv_pb2.ListResp
 
 
 def test_paged_scan_through_any_node_returns_each_key_once(cluster: Callable[..., Nodes]) -> None:
-    nodes = cluster(settings=NO_SUSPICION)
+    nodes = cluster()
     with nodes.client() as db:
         db.put_many((f"key:{number}", str(number).encode()) for number in range(3_000))
         db.delete("key:7")

@@ -9,7 +9,6 @@ import pytest
 from kvnode.core.settings import Limits
 from kvproto import kv_pb2 as pb
 from tests.support.clients.wire import conditional
-from tests.support.processes.nodes import NO_SUSPICION
 
 pytestmark = pytest.mark.slow
 
@@ -36,7 +35,7 @@ def test_values_of_the_largest_size_are_swapped_and_read_through_every_node(trio
 
 
 def test_the_first_call_works_while_a_node_is_down_that_was_seen_before_a_restart(cluster):
-    nodes = cluster(3, settings=NO_SUSPICION)
+    nodes = cluster(3)
     nodes.stop()
     nodes.start("n1", "n2")
     nodes.wait_linked()

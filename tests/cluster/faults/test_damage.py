@@ -204,7 +204,7 @@ def takes_part(nodes: Nodes, name: str) -> bool:
 def test_full_disk_rejects_only_puts_on_that_node_and_recovers_when_freed(
     cluster: Cluster,
 ) -> None:
-    nodes = cluster(start=False, settings=NO_SUSPICION)
+    nodes = cluster(start=False, settings=NO_SUSPICION)  # A suspicion would change `acked_by`.
     with small_disk(nodes.node("n3").folder, 16):
         try:
             nodes.start()

@@ -13,7 +13,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from kvproto import kv_pb2 as pb
 from kvproto.kv_pb2_grpc import KVStub
-from tests.support.processes.nodes import NO_SUSPICION, until
+from tests.support.processes.nodes import until
 from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
@@ -24,7 +24,7 @@ SIZES = (10, 10, 900_000, 900_000)
 
 @pytest.mark.parametrize("policy", long_except(["pick_first", "round_robin"], "round_robin"))
 def test_a_rolling_restart_fails_no_call(cluster, policy):
-    nodes = cluster(settings=NO_SUSPICION + "drain_ms = 60000\n")
+    nodes = cluster(settings="\n[limits]\ndrain_ms = 60000\n")
     target = "ipv4:" + ",".join(nodes.node(name).address for name in nodes.ids)
     options = [("grpc.lb_policy_name", policy), ("grpc.max_reconnect_backoff_ms", 100)]
     is_done, errors, rounds = threading.Event(), [], Counter()

@@ -24,7 +24,9 @@ max_skew_ms = 1000
 exchange_interval_ms = 1000
 exchange_grace_ms = 300
 """
-"""With these settings, the nodes purge the deleted keys of a round within seconds."""
+"""With these settings, the nodes purge the deleted keys of a round within seconds. A suspicion
+would add hints and connections to the counts, and a node stalls while its objects are counted.
+"""
 LOWERED = {
     "kvnode.core.constants.CHANGES_KNOWN": 4,
     "kvnode.core.constants.DROPPED_MAX": 4,

@@ -105,7 +105,7 @@ def test_a_node_dies_while_another_has_a_wrong_clock_among_two_groups(offset_ms,
 
 
 def test_a_clock_within_the_allowed_skew_ends_no_lease_and_hides_no_value():
-    settings = "[limits]\nmax_skew_ms = 3600000\nsilence_ms = 30000\n"
+    settings = "[limits]\nmax_skew_ms = 3600000\n"
     names = [f"key {number}" for number in range(12)]
     with (
         Cluster(3, settings=settings) as cluster,

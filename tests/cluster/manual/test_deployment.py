@@ -28,7 +28,7 @@ import yaml
 
 import kvclient
 from kvclient.testing.ports import HTTP_PORT_OFFSET
-from tests.support.processes.nodes import NO_SUSPICION, environment, finished, free_base, until
+from tests.support.processes.nodes import environment, finished, free_base, until
 
 pytestmark = pytest.mark.slow
 
@@ -129,7 +129,7 @@ def deployment(tmp_path_factory):
     for port, node in enumerate(nodes, free_base(len(nodes))):
         ports[node["id"]] = port
         text = text.replace(node["address"], f"127.0.0.1:{port}")
-    (home / "cluster.toml").write_text(text + NO_SUSPICION)
+    (home / "cluster.toml").write_text(text)
     run_script(block("operate/deployment.md", "Kubernetes", "sh"), home)
     objects = [*yaml.safe_load_all((home / "created/objects.yaml").read_text())]
     made = Deployment(home, objects, ports)

@@ -11,7 +11,7 @@ import pytest
 
 import kvclient
 from kvnode.cli.cluster.local import LocalCluster
-from tests.support.processes.nodes import NO_SUSPICION, Nodes, free_base
+from tests.support.processes.nodes import Nodes, free_base
 from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
@@ -41,7 +41,7 @@ def add(nodes: Nodes) -> LocalCluster:
 def test_nodes_added_only_to_cluster_toml_do_not_bootstrap_a_second_cluster(
     cluster: Callable[..., Nodes], *, is_down: bool
 ) -> None:
-    nodes = cluster(settings=NO_SUSPICION)
+    nodes = cluster()
     with nodes.client() as client:
         client.put("k", b"v")
     if is_down:

@@ -16,7 +16,6 @@ from kvclient.testing import Cluster, KitError
 from kvnode.cli import admin_rpc
 from tests.support.processes.cluster_state import members
 from tests.support.processes.nodes import (
-    NO_SUSPICION,
     Nodes,
     finished,
     free_base,
@@ -28,15 +27,16 @@ from tests.support.processes.nodes import (
 pytestmark = pytest.mark.slow
 
 KEYS = [f"k{number}" for number in range(500)]
+FIVE_UP = dict.fromkeys(("n1", "n2", "n3", "n4", "n5"), "up")
 
 
 def test_add_and_remove_commands_grow_and_shrink_a_cluster(cluster: Callable[..., Nodes]) -> None:
-    nodes = cluster(settings=NO_SUSPICION)
+    nodes = cluster()
     with grown(nodes), nodes.client() as db:
         db.put_many({key: key.encode() for key in KEYS})
         status, printed = nodes.run("add", "and", "add", "--yes")
         assert status == 0, printed
-        assert members(nodes) == dict.fromkeys(("n1", "n2", "n3", "n4", "n5"), "up")
+        until(lambda: members(nodes) == FIVE_UP, what="five members that are up")
         assert db.get_many(KEYS) == [key.encode() for key in KEYS]
         status, printed = nodes.run("remove", "n1", "--yes")
         assert status == 0, printed
@@ -52,7 +52,7 @@ def test_add_and_remove_commands_grow_and_shrink_a_cluster(cluster: Callable[...
 
 
 def test_permanently_lost_node_is_replaced(cluster: Callable[..., Nodes]) -> None:
-    nodes = cluster(4, settings=NO_SUSPICION)
+    nodes = cluster(4)
     with grown(nodes), nodes.client("n1") as db:
         db.put_many(dict.fromkeys(KEYS, b"v"))
         nodes.kill("n4")
@@ -70,7 +70,7 @@ def test_cluster_has_not_converged_until_a_new_node_has_the_missing_replicas(
     cluster: Callable[..., Nodes],
 ) -> None:
     """An operator relies on convergence before taking the next disk out."""
-    nodes = cluster(settings=NO_SUSPICION)
+    nodes = cluster()
     with grown(nodes), nodes.client("n1") as db:
         db.put_many(dict.fromkeys(KEYS, b"v"), w=3)
         nodes.kill("n3")
@@ -98,7 +98,7 @@ def test_cluster_has_not_converged_until_a_new_node_has_the_missing_replicas(
 def test_keyspaces_with_different_n_have_two_copies_on_the_two_nodes_left_after_a_loss(
     cluster: Callable[..., Nodes], lowers_n: bool
 ) -> None:
-    nodes = cluster(settings=NO_SUSPICION)
+    nodes = cluster()
     with nodes.client("n2") as db:
         db.create_keyspace("two", n=2)
         keyspaces = [db, db.keyspace("two")]
@@ -118,7 +118,7 @@ def test_keyspaces_with_different_n_have_two_copies_on_the_two_nodes_left_after_
 
 
 def test_cluster_has_not_converged_while_a_raise_of_n_is_paused(cluster):
-    with cluster(4, settings=NO_SUSPICION).client() as db:
+    with cluster(4).client() as db:
         db.put_many(dict.fromkeys(KEYS, b"v"), w=3)
         db.change("transfers --pause")
         db.alter_keyspace("default", n=4)
@@ -133,7 +133,7 @@ def test_cluster_has_not_converged_while_a_raise_of_n_is_paused(cluster):
 def test_node_started_with_join_replaces_a_member(
     cluster: Callable[..., Nodes], tmp_path: Path
 ) -> None:
-    nodes, place = cluster(settings=NO_SUSPICION), f"127.0.0.1:{free_base(1)}"
+    nodes, place = cluster(), f"127.0.0.1:{free_base(1)}"
     shutil.copy(nodes.local.directory / "cluster.key", tmp_path)
     words = ("serve", "--node", "far", "--join", nodes.seeds, "--address", place)
     where = ("--config", str(tmp_path / "cluster.toml"), "--data", str(tmp_path / "far"))
@@ -150,7 +150,7 @@ def test_node_started_with_join_replaces_a_member(
 
 
 def test_two_concurrent_add_commands_add_two_nodes(cluster: Callable[..., Nodes]) -> None:
-    nodes = cluster(settings=NO_SUSPICION)
+    nodes = cluster()
     with grown(nodes), nodes.client() as db:
         db.put_many(dict.fromkeys(KEYS, b"v" * 1000))
         data = str(nodes.local.directory)
@@ -158,14 +158,14 @@ def test_two_concurrent_add_commands_add_two_nodes(cluster: Callable[..., Nodes]
         with finished(add()) as first, finished(add()) as second:
             output(first, within_s=120)
             output(second, within_s=120)
-        assert members(nodes) == dict.fromkeys(("n1", "n2", "n3", "n4", "n5"), "up")
+        until(lambda: members(nodes) == FIVE_UP, what="five members that are up")
         assert db.get_many(KEYS) == [b"v" * 1_000] * len(KEYS)
 
 
 def test_rebalancing_continues_after_the_watching_command_is_interrupted(
     cluster: Callable[..., Nodes],
 ) -> None:
-    nodes = cluster(4, settings=NO_SUSPICION)
+    nodes = cluster(4)
     with nodes.client() as db:
         db.put_many(dict.fromkeys(KEYS, b"v" * 2000))
         db.change("transfers --pause")
@@ -183,7 +183,7 @@ def test_rebalancing_continues_after_the_watching_command_is_interrupted(
 
 @pytest.mark.slow
 def test_a_command_fails_if_another_operator_cancels_its_change(cluster):
-    nodes = cluster(4, settings=NO_SUSPICION)
+    nodes = cluster(4)
     with nodes.client() as db:
         db.change("transfers --pause")
         words = ("keyspace", "alter", "default", "--n", "4", "--yes", "--seeds", nodes.seeds)
@@ -196,7 +196,7 @@ def test_a_command_fails_if_another_operator_cancels_its_change(cluster):
 
 @pytest.mark.slow
 def test_the_client_notices_that_its_change_was_cancelled(cluster):
-    with cluster(4, settings=NO_SUSPICION).client(timeout=60) as db:
+    with cluster(4).client(timeout=60) as db:
         for change, missing in (
             (lambda: db.alter_keyspace("default", n=4), "n = 3 instead of 4"),
             (lambda: db.change("remove n4"), "n4 is still a member"),

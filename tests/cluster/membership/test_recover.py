@@ -10,7 +10,7 @@ import pytest
 import kvclient
 from kvclient._transport import topology_change
 from tests.support.processes.cluster_state import members
-from tests.support.processes.nodes import NO_SUSPICION, Nodes, until
+from tests.support.processes.nodes import Nodes, until
 
 pytestmark = pytest.mark.slow
 
@@ -18,7 +18,7 @@ KEYS = [f"k{number}" for number in range(300)]
 
 
 def test_recover_lets_two_surviving_nodes_of_five_continue(cluster: Callable[..., Nodes]) -> None:
-    nodes = cluster(5, settings=NO_SUSPICION)
+    nodes = cluster(5)
     with nodes.client("n1") as db:
         db.put_many(dict.fromkeys(KEYS, b"before"), w=3)
         for node in ("n3", "n4", "n5"):
@@ -28,7 +28,7 @@ def test_recover_lets_two_surviving_nodes_of_five_continue(cluster: Callable[...
         status, printed = nodes.run("recover", "--lost", "n3,n4,n5", "--yes")
         assert status == 0, printed
         assert "Writes that only n3, n4 and n5 held" in printed
-        assert members(nodes) == {"n1": "up", "n2": "up"}, printed
+        until(lambda: members(nodes) == {"n1": "up", "n2": "up"}, what="two members that are up")
         found = db.get_many(KEYS)
         assert 200 < found.count(b"before") < len(KEYS)
         db.put_many(dict.fromkeys(KEYS, b"after"))
@@ -44,7 +44,7 @@ def test_recover_lets_nodes_that_lost_their_disks_vote_again(cluster, monkeypatc
     # result uncertain. The client therefore sends only one.
     monkeypatch.setattr(topology_change, "STAGGER_S", 3.0)
     monkeypatch.setattr(topology_change, "LAST_S", 1.0)
-    nodes = cluster(4, settings=NO_SUSPICION)
+    nodes = cluster(4)
     with nodes.client("n1") as db:
         db.put_many(dict.fromkeys(KEYS, b"v"))
         status, printed = nodes.run("recover", "--yes")
@@ -63,7 +63,7 @@ def test_recover_lets_nodes_that_lost_their_disks_vote_again(cluster, monkeypatc
 
 @pytest.mark.long
 def test_every_report_names_recover_after_one_of_two_members_lost_its_disk(cluster):
-    nodes = cluster(settings=NO_SUSPICION)
+    nodes = cluster()
     with nodes.client("n2") as db:
         first = db.next_number("orders")
         nodes.kill("n3")
@@ -87,7 +87,7 @@ def test_every_report_names_recover_after_one_of_two_members_lost_its_disk(clust
 
 
 def test_dead_node_is_not_removed_while_a_wiped_one_needs_its_data(cluster):
-    nodes = cluster(4, settings=NO_SUSPICION)
+    nodes = cluster(4)
     with nodes.client("n2") as db:
         db.create_keyspace("pairs", n=2)
         pairs = db.keyspace("pairs")

@@ -11,7 +11,7 @@ from kvnode.cli.cluster.local import LocalCluster
 from kvnode.cli.cluster.node_files import exit_reason
 from kvnode.core.ring.types import Region
 from kvnode.runtime.settings import config
-from tests.support.processes.nodes import NO_SUSPICION, Nodes, until, wait_for_topology
+from tests.support.processes.nodes import Nodes, until, wait_for_topology
 
 pytestmark = pytest.mark.slow
 
@@ -21,7 +21,7 @@ KEYS = [f"k{number}" for number in range(50)]
 def start_in_regions(cluster: Callable[..., Nodes], *names: str) -> Nodes:
     """Start one node for each name, in the region of that name. Every node replicates every key."""
     n = len(names)
-    nodes = cluster(n, settings=NO_SUSPICION, start=False)
+    nodes = cluster(n, start=False)
     usual = nodes.local.settings
     settings = replace(
         usual,

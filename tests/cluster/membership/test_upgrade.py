@@ -554,7 +554,7 @@ with kvclient.Client(sys.argv[1], tls=sys.argv[2], user="admin", timeout=20) as 
 def test_conditional_calls_wait_for_the_upgrade_and_then_rule_out_a_downgrade(
     released: Released, trees: Trees
 ) -> None:
-    nodes = released("0.2.0", settings=NO_SUSPICION, start=False)
+    nodes = released("0.2.0", start=False)
     old = nodes.local
 
     fields = {"key": b"k", "action": kv_pb2.ACTION_ADD}
@@ -609,6 +609,7 @@ def large(released: Released) -> Iterator[tuple[Nodes, kvclient.Client, dict[byt
 
     An exchange between two old nodes while the collection is written could crash them without any
     upgrade. So periodic exchanges are turned off, and `repair` takes the place of the first one.
+    No link may time out either, because an exchange follows each reconnection.
     """
     nodes = released("0.2.0", settings=NO_SUSPICION + "exchange_interval_ms = 86400000\n")
     run_today(nodes, "repair")
@@ -700,7 +701,7 @@ with kvclient.Client(seeds, timeout=60) as db, RespClient(address) as redis:
 def test_flush_waits_for_the_upgrade_and_then_works_with_clients_of_0_2_0(
     released: Released, trees: Trees
 ) -> None:
-    nodes = released("0.2.0", settings=NO_SUSPICION, start=False)
+    nodes = released("0.2.0", start=False)
     old, address = nodes.local, nodes.node("n1").address
     old.start(["n3"])
     nodes.local = LocalCluster(old.directory)
@@ -796,7 +797,7 @@ def working_redis_clients(workers: dict[str, RedisWorker]) -> Iterator[None]:
 def test_redis_commands_are_correct_during_an_upgrade_from_0_3_0_and_isolated_after_it(
     released: Released,
 ) -> None:
-    nodes = released("0.3.0", settings=NO_SUSPICION)
+    nodes = released("0.3.0")
     addresses = {name: nodes.node(name).address for name in nodes.ids}
     workers = [RedisWorker("a"), RedisWorker("b")]
     with RespClient(addresses["n1"]) as redis:
@@ -829,7 +830,7 @@ def test_redis_commands_are_correct_during_an_upgrade_from_0_3_0_and_isolated_af
 def test_isolation_can_be_turned_off_only_without_nodes_of_0_3_0(
     released: Released, tmp_path: Path
 ) -> None:
-    nodes = released("0.3.0", settings=NO_SUSPICION)
+    nodes = released("0.3.0")
     old = nodes.local
     for name in nodes.ids:
         with (
@@ -866,7 +867,7 @@ def test_isolation_can_be_turned_off_only_without_nodes_of_0_3_0(
 def test_a_cluster_that_was_refused_a_feed_during_its_upgrade_can_return_to_0_3_0(
     released: Released, trees: Trees
 ) -> None:
-    nodes = released("0.3.0", settings=NO_SUSPICION)
+    nodes = released("0.3.0")
     old, kinds = nodes.local, RELEASES["0.3.0"].kinds
     for name in nodes.ids:
         with (
@@ -892,7 +893,7 @@ def test_a_cluster_that_was_refused_a_feed_during_its_upgrade_can_return_to_0_3_
 def test_an_upgraded_cluster_gains_a_region_while_clients_of_0_3_0_work(
     released: Released, trees: Trees
 ) -> None:
-    nodes, old = released("0.3.0", settings=NO_SUSPICION), trees("0.3.0")
+    nodes, old = released("0.3.0"), trees("0.3.0")
     kinds = ("values", "siblings", "counters", "conditionals")
     run(old.client(nodes.seeds, "write", *kinds))
     add = ("region", "add", "us", "--replicas", "1", "--yes")

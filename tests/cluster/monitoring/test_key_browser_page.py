@@ -16,7 +16,7 @@ from kvnode.core.versions.hlc import timestamp
 from kvnode.runtime.settings.toml import http_address
 from kvproto import kv_pb2, kv_pb2_grpc
 from tests.support.clients.browser import BROWSER, Browser, save_screenshots
-from tests.support.processes.nodes import NO_SUSPICION, Nodes, wait_for_topology
+from tests.support.processes.nodes import Nodes, wait_for_topology
 from tests.support.scale import scaled
 
 pytestmark = [
@@ -75,7 +75,7 @@ def all_names(nodes, prefix):
 @pytest.fixture
 def degraded(tmp_path):
     """A filled cluster whose node n3 is down, and has lost a conflict by one vote to two."""
-    settings = f"{NO_SUSPICION}settle_after_ms = 3600000\n"
+    settings = "\n[limits]\nsettle_after_ms = 3600000\n"
     with closing(Nodes(tmp_path / "cluster", 3, settings=settings)) as nodes:
         nodes.start()
         nodes.stop()

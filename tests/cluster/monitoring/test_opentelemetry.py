@@ -47,6 +47,7 @@ def exported(tmp_path_factory):
             patch.setenv(name, value)
         patch.setenv("OTEL_RESOURCE_ATTRIBUTES", "service.name=shop-store")
         patch.setenv("OTEL_BSP_SCHEDULE_DELAY", "3600000")  # Export only at shutdown.
+        # A request that is sent again after a suspicion would add spans.
         nodes = Nodes(tmp_path_factory.mktemp("traced") / "cluster", 2, settings=NO_SUSPICION)
         try:
             nodes.start()

@@ -10,7 +10,7 @@ import redis
 
 from bench.redis_clients import scenario, stores
 from kvclient.testing import Cluster
-from tests.support.processes.nodes import NO_SUSPICION, until
+from tests.support.processes.nodes import until
 
 pytestmark = pytest.mark.slow
 
@@ -28,7 +28,7 @@ OVERLOAD = (
 def test_python_libraries_lose_no_write_while_each_node_is_killed_in_turn(tmp_path):
     plan = scenario.Plan(down_s=0, callers=1, pause_ms=20, writes=5, timeout_s=60)
     commands = scenario.build(scenario.PYTHON_CLIENTS, tmp_path)
-    with Cluster(3, directory=tmp_path / "cluster", links=False, settings=NO_SUSPICION) as cluster:
+    with Cluster(3, directory=tmp_path / "cluster", links=False) as cluster:
         results = scenario.run(stores.Kvnode(cluster), commands, plan, tmp_path)
         # A node that was stalled closes its connections too.
         stalls = sum(cluster.log(name).count("was_away") for name in cluster.ids)

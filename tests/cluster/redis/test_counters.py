@@ -27,7 +27,7 @@ def test_exactly_one_of_simultaneous_first_increments_returns_1(trio) -> None:
 @pytest.mark.slow
 def test_commands_wait_for_the_last_other_replica_and_are_applied_once(cluster) -> None:
     """The node suspects the frozen replica at once, but a Redis client has no other to try."""
-    nodes = cluster(3, settings="[limits]\nsilence_ms = 60000\n")
+    nodes = cluster(3)
     nodes.kill("n3")
     nodes.wait_linked()
     stop = threading.Event()

@@ -6,7 +6,7 @@ from itertools import cycle
 import pytest
 
 from tests.support.clients.resp import RespClient
-from tests.support.processes.nodes import NO_SUSPICION, until
+from tests.support.processes.nodes import until
 
 pytestmark = pytest.mark.slow
 
@@ -65,7 +65,7 @@ def test_each_node_continues_the_scans_of_the_others(trio):
 
 
 def test_node_that_missed_flushes_removes_the_flushed_records(cluster):
-    nodes = cluster(settings=NO_SUSPICION)
+    nodes = cluster()
     call(nodes, "n1", *(f"SET old{number} v" for number in range(50)))
     until(lambda: nodes.metric("n3", "records") == 50, what="replication to n3")
     nodes.kill("n3")

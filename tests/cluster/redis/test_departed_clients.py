@@ -9,7 +9,7 @@ import pytest
 
 from kvclient.testing import Cluster
 from tests.support.clients.resp import RespClient, packed
-from tests.support.processes.nodes import NO_SUSPICION, until
+from tests.support.processes.nodes import until
 from tests.support.scale import scaled
 
 pytestmark = pytest.mark.slow
@@ -26,7 +26,7 @@ POPS = {
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory):
     # No item can return merely because its claim has become old.
-    settings = f"{NO_SUSPICION}pop_in_doubt_ms = 3600000\n"
+    settings = "\n[limits]\npop_in_doubt_ms = 3600000\n"
     directory = tmp_path_factory.mktemp("departed")
     with Cluster(3, links=False, settings=settings, directory=directory) as nodes:
         yield nodes

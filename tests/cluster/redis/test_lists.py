@@ -16,7 +16,7 @@ import pytest
 
 from tests.support.clients.resp import Error, RespClient
 from tests.support.measurements import report_measurements
-from tests.support.processes.nodes import NO_SUSPICION, until
+from tests.support.processes.nodes import until
 from tests.support.scale import is_soak, lasting, scaled, soak_bound
 from tests.support.tiers import long_except
 
@@ -38,7 +38,7 @@ exchange_grace_ms = 300
 
 @pytest.fixture(scope="module")
 def _shared(module_cluster):
-    settings = f"{NO_SUSPICION}pop_in_doubt_ms = {1_000 * IN_DOUBT_S}\n"
+    settings = f"\n[limits]\npop_in_doubt_ms = {1_000 * IN_DOUBT_S}\n"
     return module_cluster(3, settings=settings, start=False)
 
 
@@ -186,7 +186,7 @@ def median_ms(connections, rounds):
 def test_a_used_queue_is_as_fast_as_a_new_one_and_leaves_nothing_behind(cluster):
     if not is_soak():
         pytest.skip("runs only in a soak; unit tests check which entries the commands read")
-    nodes, count = cluster(3, settings=NO_SUSPICION + QUICK_CLEANUP), lasting(400, soak_s=200_000)
+    nodes, count = cluster(3, settings=f"\n[limits]\n{QUICK_CLEANUP}"), lasting(400, soak_s=200_000)
 
     def most(metric):
         return round(max(nodes.metric(name, metric) for name in nodes.ids))

@@ -15,7 +15,7 @@ from kvnode.redis.cluster.broker import MESSAGE_BYTES_MAX, SUBSCRIBER_BACKLOG_BY
 from kvnode.runtime.peers.publications import QUEUE_BYTES_MAX
 from tests.support.clients.callers import PASSWORD
 from tests.support.clients.resp import RespClient
-from tests.support.processes.nodes import NO_SUSPICION, Nodes, until, wait_for_topology
+from tests.support.processes.nodes import Nodes, until, wait_for_topology
 
 pytestmark = pytest.mark.slow
 
@@ -71,7 +71,7 @@ def test_subscriber_that_does_not_read_is_disconnected(trio):
 
 
 def test_messages_flow_while_a_node_is_dead_and_reach_it_again_after_its_restart(cluster):
-    nodes = cluster(3, settings=NO_SUSPICION)
+    nodes = cluster(3)
     with connect(nodes, "n1") as publisher, connect(nodes, "n2") as subscriber:
         subscriber("SUBSCRIBE news")
         nodes.kill("n3")
@@ -104,7 +104,7 @@ def test_rights_are_checked_on_the_subscribers_node_and_can_be_revoked():
         return client
 
     with (
-        Cluster(2, links=False, is_secured=True, settings=NO_SUSPICION) as secured,
+        Cluster(2, links=False, is_secured=True) as secured,
         secured.client(timeout=60) as db,
     ):
         db.create_user("writer", password=PASSWORD, rights=[Right("write", "default")])

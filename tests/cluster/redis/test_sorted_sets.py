@@ -10,7 +10,7 @@ from threading import Barrier
 import pytest
 
 from tests.support.clients.resp import Error, RespClient
-from tests.support.processes.nodes import NO_SUSPICION, Nodes
+from tests.support.processes.nodes import Nodes
 from tests.support.scale import scaled
 
 pytestmark = pytest.mark.slow
@@ -59,7 +59,7 @@ def test_nothing_is_lost_or_taken_twice_when_a_node_is_killed(tmp_path) -> None:
                 replies.append([redis(*each) for each in commands])
         return [*zip(*replies, strict=True)]
 
-    with closing(Nodes(tmp_path / "cluster", 3, settings=NO_SUSPICION)) as nodes:
+    with closing(Nodes(tmp_path / "cluster", 3)) as nodes:
         nodes.start()
         nodes.wait_linked()
         with RespClient(nodes.node("n3").address) as redis:

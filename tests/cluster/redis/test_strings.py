@@ -8,7 +8,7 @@ import pytest
 
 from kvproto.formats.parts import MANIFEST_MARK
 from tests.support.clients.resp import Error, RespClient
-from tests.support.processes.nodes import NO_SUSPICION, until
+from tests.support.processes.nodes import until
 
 pytestmark = pytest.mark.slow
 WITHOUT_EFFECT = ("TRYAGAIN", "NOREPLICAS")
@@ -17,8 +17,7 @@ WITHOUT_EFFECT = ("TRYAGAIN", "NOREPLICAS")
 @pytest.fixture(scope="module")
 def four(module_cluster):
     """Provide four nodes, so that one is a fallback node for each key. The last test kills n4."""
-    settings = NO_SUSPICION + "timeout_ms = 30000\n"
-    return module_cluster(4, settings=settings)
+    return module_cluster(4, settings="\n[limits]\ntimeout_ms = 30000\n")
 
 
 def call(nodes, name, *commands):

@@ -10,7 +10,7 @@ import pytest
 
 from kvnode.core.jobs.summaries.cache import SUMMARY_SLICE
 from tests.support.clients.resp import Error, RespClient
-from tests.support.processes.nodes import NO_SUSPICION, Nodes, until
+from tests.support.processes.nodes import Nodes, until
 from tests.support.scale import scaled
 
 pytestmark = pytest.mark.slow
@@ -47,7 +47,7 @@ def test_sizes_and_ranks_stay_exact_when_a_node_is_killed_and_restarted(tmp_path
             assert answered(redis, "ZRANGE", "board", middle, middle) == [b"%d" % MIDDLE]
         return nodes.metric(name, HITS) == before + 2
 
-    with closing(Nodes(tmp_path / "cluster", 3, settings=NO_SUSPICION)) as nodes:
+    with closing(Nodes(tmp_path / "cluster", 3)) as nodes:
         nodes.start()
         nodes.wait_linked()
         with RespClient(nodes.node("n3").address) as redis:

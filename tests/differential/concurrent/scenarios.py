@@ -70,7 +70,11 @@ class Trial:
 
 @contextmanager
 def _cluster(nodes: int, newcomers: int = 0) -> Iterator[Cluster]:
-    """Start a cluster, and make the two changes of its topology that commands would trigger."""
+    """Start a cluster, and make the two changes of its topology that commands would trigger.
+
+    No node is suspected, because a latch that is lost to a stall lets commands overlap. The manual
+    allows that, but no order of the commands would explain their replies.
+    """
     with Cluster(nodes, links=False, newcomers=newcomers, settings=NO_SUSPICION) as cluster:
         with closing(Connection(cluster.node("n1").address)) as connection:
             first = [(b"SELECT", b"1"), (b"SETNX", b"first", b"1")]

@@ -66,6 +66,6 @@ def wait_noticed(cluster: Cluster, reached: Mapping[str, frozenset[str]]) -> Non
 
 
 def members(nodes: Nodes) -> dict[str, str]:
-    """Return each member's state. On a busy machine it is stable only with NO_SUSPICION."""
+    """Return each member's state. A member can be suspected for a moment, so use `until`."""
     shown = json.loads(nodes.run("status", "--json")[1])
     return {node["id"]: node["state"] for node in shown["nodes"]}

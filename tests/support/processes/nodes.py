@@ -39,8 +39,8 @@ from kvproto import kv_pb2
 _Answer = TypeVar("_Answer")
 
 NO_SUSPICION = "\n[limits]\nfailover_ms = 10000\nsilence_ms = 20000\n"
-"""Settings with which no node suspects another, however busy the machine is. They are for tests
-that send a request once, without a client's retries. A dead node is still detected.
+"""Settings with which no node suspects another. A dead node is still detected. They hide how nodes
+treat a pause, so each test that uses them says why a single suspicion would change its result.
 """
 PATIENT_CLIENT = kvclient.Bounds(
     silence_ms=60_000, hedge_share=0, hedge_burst=0, last_attempt_ms=1_000

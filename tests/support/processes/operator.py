@@ -19,13 +19,13 @@ from pathlib import Path
 import kvclient
 from kvclient.testing.links import Links
 from tests.support.examples import blocks
-from tests.support.processes.nodes import NO_SUSPICION, environment, finished, free_base, until
+from tests.support.processes.nodes import environment, finished, free_base, until
 
 KVNODE = (sys.executable, "-m", "kvnode.cli.main")
 CONFIRMED = re.compile(
     r"kvnode (add|set|replace|remove|recover|region|regroup|keyspace (alter|drop)) "
 )
-LIMITS = NO_SUSPICION + "exchange_interval_ms = 500\nexchange_grace_ms = 100\n"
+LIMITS = "\n[limits]\nexchange_interval_ms = 500\nexchange_grace_ms = 100\n"
 REMOTE = "--seeds 10.0.0.1:7001 --certs certs"
 DATA = {f"user:{number}": b"user %d" % number for number in range(1, 51)}
 
