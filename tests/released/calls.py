@@ -82,17 +82,18 @@ def _run(tree: Tree, plan: Plan) -> list[Trial]:
 
 
 def _reliable_steps(trials: Iterable[Trial]) -> dict[tuple[str, str], set[str]]:
-    """Return the steps of each cell that have succeeded in all its trials.
+    """Return the steps of each cell that have succeeded whenever the fault has hit the call.
 
-    No step counts if the fault has never hit the call, or if a result or the data was wrong.
+    No step counts if a result or the data was wrong.
     """
     cells = defaultdict(list)
     for trial in trials:
-        cells[trial.fault, trial.row].append(trial)
+        if trial.was_hit:
+            cells[trial.fault, trial.row].append(trial)
     return {
         cell: set.intersection(*({x for x in t.steps if t.steps[x] is None} for t in some))
         for cell, some in cells.items()
-        if any(t.was_hit for t in some) and not any(t.steps[CHECK] for t in some)
+        if not any(t.steps[CHECK] for t in some)
     }
 
 
@@ -115,7 +116,8 @@ def compare(
         (each.fault, each.row, step): Failure(each.fault, each.row, step, error)
         for each in today
         for step, error in each.steps.items()
-        if error
+        # If the fault has missed a call, the error can be due to the traffic that a tap has held.
+        if error and (each.was_hit or step == CHECK)
     }
     breaks = differences = still_broken(failures.values())
     for _ in range(REPEATS):
@@ -137,13 +139,14 @@ def _describe(failures: Iterable[Failure]) -> list[str]:
     groups = defaultdict(list)
     for each in failures:
         groups[each.fault, each.step, re.sub(r"\d+", "", each.error)].append(each)
-    indent = {"initial_indent": " " * 6, "subsequent_indent": " " * 6}
+    indent = " " * 6
+    names = textwrap.TextWrapper(100, indent, indent, break_on_hyphens=False)
     return [
         line
         for some in groups.values()
         for line in (
             f"  {some[0].fault}, {some[0].step} ({len(some)}): {some[0].error}",
-            textwrap.fill(", ".join(each.row for each in some), 100, **indent),
+            names.fill(", ".join(each.row for each in some)),
         )
     ]
 

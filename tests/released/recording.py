@@ -10,7 +10,7 @@ from pathlib import Path
 
 import kvclient
 from tests.support.call_table.callers import Caller
-from tests.support.call_table.faults import FAULTS, PAUSES
+from tests.support.call_table.faults import FAULTS, PAUSES, rows_for
 from tests.support.call_table.plain_rows import PLAIN_ROWS
 from tests.support.call_table.rounds import run_table
 from tests.support.call_table.stock_rows import STOCK_ROWS
@@ -34,7 +34,9 @@ COLUMNS = {NO_FAULT: _no_fault} | FAULTS | PAUSES
 
 def _trials(fault, names):
     began, tree = time.monotonic(), Tree(Path(kvclient.__file__).parents[2])
-    rows = [ROWS[name] for name in names if name in ROWS]
+    rows = rows_for(fault, (ROWS[name] for name in names if name in ROWS))
+    if not rows:
+        return []
     callers, _ = run_table(rows, COLUMNS[fault], bounds=kvclient.Bounds(), command=tree.kvnode())
     failed = sum(bool(each.errors or each.wrong) for each in callers)
     counts = f"{len(callers)} calls, {failed} failed, {time.monotonic() - began:.0f} s"

@@ -74,7 +74,9 @@ def test_a_call_that_the_release_lacks_is_not_compared():
 
 def test_a_call_that_the_fault_has_missed_proves_nothing():
     assert compared(Release(GOOD, was_hit=False), FAILED).breaks == []
-    assert compared(Release(GOOD), GOOD, was_hit=False).missed == [("pause", "push")]
+    found = compared(Release(GOOD), FAILED, was_hit=False)
+    assert (found.breaks, found.missed) == ([], [("pause", "push")])
+    assert compared(Release(GOOD), WRONG, was_hit=False).breaks
 
 
 @pytest.mark.parametrize("arguments", [["--releases", "0.5.0"], ["--faults", "flood"], []])

@@ -16,7 +16,7 @@ import pytest
 import kvclient
 from kvclient.testing import Cluster
 from tests.support.call_table.callers import TIMEOUT_S, callers_of
-from tests.support.call_table.faults import FAULTS, PAUSES
+from tests.support.call_table.faults import FAULTS, PAUSES, rows_for
 from tests.support.call_table.plain_rows import PLAIN_ROWS
 from tests.support.call_table.rounds import ROUNDS, run_round, run_table, selected
 from tests.support.call_table.stock_rows import STOCK_ROWS
@@ -101,7 +101,7 @@ def test_every_call_survives_the_fault_and_the_opposite_change_lasts(fault, node
 
 @pytest.mark.parametrize("pause", ["pause_1.5s", "pause_1.5s_in_mid_call"])
 def test_every_call_of_every_client_succeeds_through_a_pause_with_the_default_settings(pause):
-    rows = selected([*ROWS, *STOCK_ROWS])
+    rows = rows_for(pause, selected([*ROWS, *STOCK_ROWS]))
     callers, missed = run_table(rows, PAUSES[pause], bounds=kvclient.Bounds())
     assert_no_problems({each: [*each.errors, *each.wrong] for each in callers}, missed)
 

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
 
 from kvclient.testing import Cluster
 from tests.support.call_table.callers import TARGET, Caller
+from tests.support.call_table.rows import Row
 from tests.support.call_table.taps import Held
 from tests.support.processes.nodes import until
 from tests.support.processes.sicknesses import SICKNESSES
@@ -27,8 +28,8 @@ Cause = Callable[[Cluster, str], AbstractContextManager[None]]
 _PEER_DELAY_MS = 25
 """The delay of the target's links until a fault strikes, so that it finds calls half done."""
 _GATHER_S = 0.3
-"""How long a request is held before a pause, while others arrive. A client cannot tell held traffic
-from a paused node, so this time adds to the pause. The pause misses a later request.
+"""How long a request is held before a pause or a restart, while others arrive. A client cannot tell
+held traffic from a silent node, so this time adds to the fault. The fault misses a later request.
 """
 
 
@@ -66,7 +67,7 @@ def _wait_for_requests(callers: Callers, within_s: float = 2) -> None:
         )
 
 
-def _gather_requests(callers: Callers, within_s: float) -> None:
+def _gather_requests(callers: Callers, within_s: float = _GATHER_S) -> None:
     """Wait for the first request, and then only briefly for the others."""
     with suppress(AssertionError):
         until(lambda: not callers or any(x.request.seen.is_set() for x in callers), within_s=2)
@@ -115,14 +116,18 @@ def _on_arrival(cause: Cause, cluster: Cluster, callers: Callers) -> None:
 
 
 def _in_mid_call(
-    cause: Cause, then: Callable[[Callers], None], cluster: Cluster, callers: Callers
+    cause: Cause,
+    then: Callable[[Callers], None],
+    cluster: Cluster,
+    callers: Callers,
+    wait: Callable[[Callers], None] = _wait_for_requests,
 ) -> None:
     """Strike when the node has every request and no client has its reply, and then call `then`."""
     cluster.slow(TARGET, _PEER_DELAY_MS)
     with ExitStack() as fault, _running(callers) as start:
         for some in _early_and_other(callers):
             start(some, Held.REPLY | Held.RETRIES)
-            _wait_for_requests(some)
+            wait(some)
         _require(callers, _was_delivered)
         fault.enter_context(cause(cluster, TARGET))
         _require(callers, lambda each: not each.returned_at)
@@ -173,7 +178,7 @@ def _pause_on_arrival(seconds: float, cluster: Cluster, callers: Callers) -> Non
     early, other = _early_and_other(callers)
     with _running(callers) as start:
         start(early, Held.REQUEST | Held.RETRIES)
-        _gather_requests(early, _GATHER_S)
+        _gather_requests(early, min(_GATHER_S, seconds / 5))
         with _paused(cluster, seconds):
             _require(early, lambda each: not each.returned_at)
             _release(early, Held.REQUEST | Held.RETRIES)
@@ -188,9 +193,10 @@ def _pause_in_mid_call(seconds: float, cluster: Cluster, callers: Callers) -> No
     The stock clients start last, so that the node is still working on their calls.
     """
     python, stock = [x for x in callers if not x.row.connect], [x for x in callers if x.row.connect]
+    gather_s = min(_GATHER_S, seconds / 5)
     cluster.slow(TARGET, _PEER_DELAY_MS)
     with _running(callers) as start:
-        for some, within_s in [(python, _GATHER_S), (stock, _GATHER_S / 3)]:
+        for some, within_s in [(python, gather_s), (stock, gather_s / 3)]:
             start(some, Held.REPLY | Held.RETRIES)
             _gather_requests(some, within_s)
         _require(callers, _was_delivered)
@@ -218,7 +224,9 @@ PAUSES: dict[str, Fault] = {
 }
 FAULTS: dict[str, Fault] = {
     "kill": partial(_in_mid_call, SICKNESSES["dead"].cause, _reset),
-    "graceful_restart": partial(_in_mid_call, _restarting, partial(_release, held=Held.REPLY)),
+    "graceful_restart": partial(
+        _in_mid_call, _restarting, partial(_release, held=Held.REPLY), wait=_gather_requests
+    ),
     "freeze": partial(_on_arrival, SICKNESSES["frozen"].cause),
     "freeze_in_mid_call": partial(_in_mid_call, SICKNESSES["frozen"].cause, lambda _: None),
     "isolation": partial(_on_arrival, _isolated),
@@ -226,3 +234,16 @@ FAULTS: dict[str, Fault] = {
     "lost_reply": _lose_replies,
     "late_request": _delay_requests,
 }
+
+
+def rows_for(fault: str, rows: Iterable[Row]) -> list[Row]:
+    """Return the rows whose outcome under a fault is not a matter of chance.
+
+    A fault in mid-call would hit only the greeting of a new connection. The call itself would then
+    race with the end of the fault. A node with a stalled disk serves some calls and refuses others,
+    so a call that is not repeated at another node can end either way.
+    """
+    if fault == "stalled_disk":
+        return [row for row in rows if not (row.connect or row.may_be_uncertain)]
+    is_in_mid_call = fault.endswith("_in_mid_call") or fault in ("kill", "graceful_restart")
+    return [row for row in rows if not (row.is_first_call and is_in_mid_call)]
