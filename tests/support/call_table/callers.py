@@ -149,11 +149,14 @@ def callers_of(
     keys = (f"row {number}:" for number in itertools.count())
 
     def key_for(subject: Subject) -> str:
-        return next(
-            key
-            for key in keys
-            if subject.is_roaming or _is_led_by_target(topology, subject.routed_by(key))
-        )
+        return next(key for key in keys if subject.is_roaming or is_aimed(subject, key))
+
+    def is_aimed(subject: Subject, key: str) -> bool:
+        own, routed_by = key.encode(), subject.routed_by(key)
+        # A value in parts begins with a read of its own key. If that went to the target, the client
+        # would notice the fault, and read the parts elsewhere.
+        is_noticed = routed_by != own and _is_led_by_target(topology, own)
+        return _is_led_by_target(topology, routed_by) and not is_noticed
 
     def connect(*, is_exclusive: bool = False) -> tuple[Tap, Client]:
         tap = open_tap(is_exclusive=is_exclusive)
