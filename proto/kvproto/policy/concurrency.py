@@ -33,11 +33,11 @@ class ConcurrencyLimit:
         self._least = self.size = min(INITIAL_LIMIT, most)
         self.light = min(FEW, most)
         self.latency_s = 0.0
-        """The duration of the latest round trip."""
+        """The shorter of the last two round trips, because a single slow one may be a pause."""
         self.sampled = 0
         """The operations in flight when the current round trip began, or 0 if there is none."""
         self._started_since = 0
-        self._began = self._ended = self._unloaded_s = self._rate = 0.0
+        self._began = self._ended = self._took_s = self._unloaded_s = self._rate = 0.0
 
     def on_started(self, count: int, in_flight: int, now: float) -> None:
         """Count operations that have started. `in_flight` includes them."""
@@ -54,7 +54,7 @@ class ConcurrencyLimit:
         """End the round trip if as many operations have completed as it had. Return the limit."""
         if not self.sampled:
             if now - self._ended > _VALID_S:
-                self.size, self.latency_s, self._rate = self._least, 0.0, 0.0
+                self.size, self.latency_s, self._took_s, self._rate = self._least, 0.0, 0.0, 0.0
         elif in_flight <= self._started_since:
             self._resize(self.sampled, now - self._began)
             self.sampled, self._ended = 0, now
@@ -65,12 +65,13 @@ class ConcurrencyLimit:
 
         A round trip that is overdue counts as if it ended now.
         """
-        if self.sampled and now - self._began > max(self.latency_s, self._target_s):
+        if self.sampled and now - self._began > max(self._took_s, self._target_s):
             return self.sampled / (now - self._began)
         return self._rate
 
     def _resize(self, load: int, took_s: float) -> None:
-        self.latency_s, self._rate = took_s, load / took_s if took_s else 0.0
+        self.latency_s, self._took_s = min(self._took_s, took_s), took_s
+        self._rate = load / took_s if took_s else 0.0
         self._unloaded_s = took_s if load <= self._least else min(self._unloaded_s, took_s)
         target_s = max(self._target_s, 2 * self._unloaded_s)
         fitting = int(load * target_s / max(took_s, target_s / _GROWTH))

@@ -204,6 +204,8 @@ def test_all_late_operations_of_a_client_are_refused_in_its_next_turn() -> None:
 
 def test_operation_that_would_miss_its_deadline_at_the_current_rate_is_not_started() -> None:
     gate, now = slow(running=100, waiting=10_000, ended_each_10_ms=10)
+    for _ in range(10):  # A second slow round trip confirms the rate.
+        gate.done(10, at(now := now + 10 * MS))
     soon, later = at(now + 100 * MS), at(now + 60 * SECOND_US)
     gate.arrive("hasty", frame(2, [1], deadline_us=Instant(soon)), at(now))
     gate.arrive("patient", frame(3, [1], deadline_us=Instant(later)), at(now))
@@ -215,6 +217,16 @@ def test_operation_that_would_miss_its_deadline_at_the_current_rate_is_not_start
         ends += refused(verdict)
     assert (3, 1) in begins
     assert ends == [(2, 1)]
+
+
+def test_one_round_trip_that_includes_a_pause_gets_no_later_operation_refused() -> None:
+    gate = admission(running=4, waiting=100)
+    gate.arrive("a", frame(1, range(4)), NOW)
+    resumed = at(3 * SECOND_US)
+    gate.done(4, resumed)
+    verdict = gate.arrive("b", frame(2, range(8), deadline_us=at(8 * SECOND_US)), resumed)
+    verdicts = [verdict, *(gate.done(1, at(3 * SECOND_US + MS)) for _ in range(4))]
+    assert [len(begun(each)) for each in verdicts] == [4, 1, 1, 1, 1]
 
 
 def test_first_completions_of_a_burst_are_not_used_to_estimate_throughput() -> None:
