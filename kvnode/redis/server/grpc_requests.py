@@ -36,8 +36,7 @@ from kvnode.redis.state.terms import Allowance, HeldClaims
 from kvnode.redis.typed.keys import TypedKey
 from kvnode.redis.typed.lists import takers
 from kvnode.redis.values.attempts import end_writes, under_terms
-from kvnode.runtime.clients.executor import EXPIRED
-from kvnode.runtime.clients.validation import InvalidOperation
+from kvnode.runtime.clients.validation import EXPIRED, InvalidOperation
 from kvproto import kv_pb2
 from kvproto.formats.commands import COMMANDS_MAX, REPLIES_BYTES_MAX
 from kvproto.policy.command_retries import may_block

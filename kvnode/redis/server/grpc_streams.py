@@ -31,10 +31,9 @@ from kvnode.redis.state.terms import Allowance
 from kvnode.runtime.access.gate import CallerConnection
 from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.call_stream import CallStream, Delivery
-from kvnode.runtime.clients.executor import EXPIRED
 from kvnode.runtime.clients.requests import Caller
 from kvnode.runtime.clients.unary import parse
-from kvnode.runtime.clients.validation import InvalidOperation, require_epoch
+from kvnode.runtime.clients.validation import EXPIRED, InvalidOperation, require_epoch
 from kvnode.runtime.clock import now_us
 from kvnode.runtime.grpc_wire import OTHER_CLUSTER, Stream
 from kvnode.runtime.memory_budget import MemoryBudget, PartialMessages

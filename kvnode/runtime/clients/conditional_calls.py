@@ -30,7 +30,7 @@ from kvnode.core.messages.events import (
 from kvnode.core.writes.conditional import Conditional
 from kvnode.runtime.clients.batches import Submitter
 from kvnode.runtime.clients.requests import Caller, ConditionalCall, Decision, UnresolvedWrite
-from kvnode.runtime.clients.validation import rejection
+from kvnode.runtime.clients.validation import expired, rejection
 from kvproto.formats.conditional import Action, MalformedConditional, Verdict, decode_result
 
 _ATTEMPTS_MAX = 16
@@ -93,13 +93,21 @@ class ConditionalRunner:
         self._why_closed = why_closed
 
     async def finish(
-        self, call: ConditionalCall, write: ClientWrite, caller: Caller, first: Decision | Failure
+        self,
+        call: ConditionalCall,
+        write: ClientWrite,
+        caller: Caller,
+        first: Decision | Failure,
+        is_too_late: Callable[[int], bool],
     ) -> Decision | Failure:
-        """Finish a call whose first attempt, `write`, has had the result `first`."""
+        """Finish a call whose first attempt, `write`, has had the result `first`.
+
+        `is_too_late` says whether the write must not be repeated with a new timestamp.
+        """
         if call.request.action is Action.READ:
             return await self._read(write, caller, first)
         if call.write_id is None:
-            return await self._write(call, write, caller, first)
+            return await self._write(call, write, caller, first, is_too_late)
         return _unresolved(write, first) if _is_uncertain(first) else first
 
     async def _read(
@@ -113,7 +121,12 @@ class ConditionalRunner:
         return result._replace(code=code, outcome=Outcome.NONE)
 
     async def _write(
-        self, call: ConditionalCall, write: ClientWrite, caller: Caller, result: Decision | Failure
+        self,
+        call: ConditionalCall,
+        write: ClientWrite,
+        caller: Caller,
+        result: Decision | Failure,
+        is_too_late: Callable[[int], bool],
     ) -> Decision | Failure:
         for number in range(_ATTEMPTS_MAX):
             if number:
@@ -125,6 +138,8 @@ class ConditionalRunner:
             if (decision := final_decision(call, result)) is not None:
                 return decision
             timestamp = max(self._new_timestamp(), result.version + 1)
+            if is_too_late(timestamp):
+                return expired(write)
             write = write._replace(write_id=os.urandom(WRITE_ID_BYTES), timestamp=timestamp)
         return rejection(write, ErrorCode.UNAVAILABLE, _OUTRUN)
 

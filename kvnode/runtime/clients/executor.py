@@ -67,7 +67,13 @@ from kvnode.runtime.clients.requests import (
 )
 from kvnode.runtime.clients.rights.permits import scan_for_caller
 from kvnode.runtime.clients.scans import scan_result
-from kvnode.runtime.clients.validation import InvalidOperation, Validator, has_expiry, rejection
+from kvnode.runtime.clients.validation import (
+    EXPIRED,
+    InvalidOperation,
+    Validator,
+    expired,
+    has_expiry,
+)
 from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.tracing import Tracing
 from kvnode.runtime.watchdog import CheckPause, never_paused
@@ -77,7 +83,6 @@ from kvproto.formats.reasons import Reason
 from kvproto.formats.timestamps import ms_of_hlc, should_restamp
 from kvproto.policy.counter_writers import TOTAL_MAX, is_total
 
-EXPIRED = "the time that the client allowed for this attempt has passed"
 _CANCELLATIONS_S = 0.25
 """The time after a pause in which a node reads the cancellations that were sent during it."""
 OnResponse = Callable[[int, Response], None]
@@ -337,7 +342,8 @@ class Execution:
             return
         write, runner = self._ops[position], self._executor.conditionals
         assert isinstance(write, ClientWrite)
-        task = asyncio.create_task(runner.finish(call, write, self.caller, result))
+        is_too_late = partial(self._is_too_late, position, call.until)
+        task = asyncio.create_task(runner.finish(call, write, self.caller, result, is_too_late))
         task.add_done_callback(partial(self._on_finished, position))
         self.running.append(task)
 
@@ -387,11 +393,13 @@ class Execution:
         self._ops[position] = write
         self._restamped.add(position)
         is_late = write.deadline_us <= self._executor.validator.now_us()
-        if is_late or self._is_given_up(position) or 0 < request.until < write.timestamp:
-            return rejection(write, ErrorCode.TIMEOUT, EXPIRED)._replace(
-                reason=Reason.ATTEMPT_EXPIRED
-            )
+        if is_late or self._is_too_late(position, request.until, write.timestamp):
+            return expired(write)
         return write
+
+    def _is_too_late(self, position: int, until: int, timestamp: int) -> bool:
+        """Return whether a new timestamp could put a write above its caller's next one."""
+        return self._is_given_up(position) or 0 < until < timestamp
 
 
 def _as_write(call: ConditionalCall) -> Write:

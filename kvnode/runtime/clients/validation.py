@@ -59,6 +59,7 @@ from kvproto.formats.timestamps import LOGICAL_BITS
 
 Op = TypeVar("Op", ClientGet, ClientWrite)
 
+EXPIRED = "the time that the client allowed for this attempt has passed"
 _LEVELS: dict[str, Consistency | None] = {"": None, **{each.value: each for each in Consistency}}
 
 
@@ -343,6 +344,11 @@ def rejection(op: ClientGet | ClientWrite | ClientList, code: ErrorCode, why: st
     """Return the failure of an operation that has had no effect."""
     outcome = Outcome.NOT_APPLIED if isinstance(op, ClientWrite) else Outcome.NONE
     return Failure(op.id, code, outcome, why, 0, ())
+
+
+def expired(write: ClientWrite) -> Failure:
+    """Return the failure of a write that is not repeated, because its caller has moved on."""
+    return rejection(write, ErrorCode.TIMEOUT, EXPIRED)._replace(reason=Reason.ATTEMPT_EXPIRED)
 
 
 def require_epoch(topology: Topology, epoch: int) -> None:

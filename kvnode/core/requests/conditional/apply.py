@@ -5,6 +5,8 @@ Invariants:
 - Every write that succeeds gets a receipt. So does a retry that fails, because a delayed attempt of
   the same operation could otherwise still succeed.
 - Each write's version exceeds the previous version and the horizon, whatever the clock says.
+- A member's version does not depend on when it is proposed. Reads show a member's newest version,
+  so the failed proposal of a node that has resumed would otherwise undo a later plain write.
 - A value that has expired is removed by a change of state, so that a proposer with a slower clock
   cannot find it again.
 """
@@ -58,6 +60,7 @@ def apply_batch(
     now_ms: int,
     default_ttl_ms: int,
     has_feed: bool = False,
+    is_member: bool = False,
 ) -> AppliedBatch:
     """Apply the attempts in order.
 
@@ -68,6 +71,7 @@ def apply_batch(
         default_ttl_ms: The keyspace's TTL, or 0 if it has none.
         has_feed: Whether a removed value's expiry time stays, so that the change feed can report
             the cause. Nodes before 0.4.0, which a feed excludes, would apply it to increments.
+        is_member: Whether the key is a member of a typed key.
     """
     before, results = state, []
     judged_ms = (batch and batch[0].at_ms) or now_ms
@@ -75,7 +79,7 @@ def apply_batch(
     for attempt in batch:
         if (at_ms := attempt.at_ms or now_ms) > judged_ms:
             state, judged_ms = _as_of(state, at_ms, has_feed), at_ms
-        state, result = _apply(state, attempt, now_ms, default_ttl_ms)
+        state, result = _apply(state, attempt, now_ms, default_ttl_ms, is_member)
         results.append(result)
     if state is before:
         return AppliedBatch(state, False, results)
@@ -96,7 +100,7 @@ def is_expired(state: Register, now_ms: int) -> bool:
 
 
 def _apply(
-    state: Register, attempt: Attempt, now_ms: int, default_ttl_ms: int
+    state: Register, attempt: Attempt, now_ms: int, default_ttl_ms: int, is_member: bool
 ) -> tuple[Register, ConditionalResult]:
     request = attempt.request
     if request.action is Action.READ:
@@ -114,7 +118,7 @@ def _apply(
     if not wins:
         result = _showing(state, Verdict.FAILED)
         return state._replace(receipts=_with_receipt(state, attempt, result, 0)), result
-    version = next_version(state, attempt, now_ms)
+    version = next_version(state, attempt, 0 if is_member else now_ms)
     number = b"%d" % total if request.action is Action.ADD and total is not None else None
     value = request.value if request.action is Action.PUT else number
     expires_ms = 0 if value is None else _expiry(request, state, now_ms, default_ttl_ms)

@@ -22,6 +22,7 @@ from kvproto.formats.conditional import (
     Verdict,
     encode_result,
 )
+from kvproto.formats.reasons import Reason
 from tests.support.fakes.executor_host import ScriptedHost
 from tests.unit.runtime.builders import ALONE, Site, auto_sync
 from tests.unit.runtime.clients.builders import Unary
@@ -77,6 +78,14 @@ def test_a_forgotten_first_attempt_is_repeated_above_the_horizon():
     host.execute(CALL)
     assert host.writes[1].write_id != host.writes[0].write_id
     assert host.writes[1].timestamp > horizon
+
+
+def test_a_forgotten_first_attempt_is_not_repeated_after_the_end_of_its_command():
+    until = (wall_ms() + 5_000) << 16
+    host = ScriptedHost(verdict(Verdict.FORGOTTEN, until), verdict(Verdict.WON))
+    (result,) = host.execute(CALL._replace(until=until))
+    assert len(host.writes) == 1
+    assert (result.outcome, result.reason) == (Outcome.NOT_APPLIED, Reason.ATTEMPT_EXPIRED)
 
 
 @pytest.mark.parametrize("script", [[DOWN], [verdict(Verdict.FORGOTTEN)] * 100])

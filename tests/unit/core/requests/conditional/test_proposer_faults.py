@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import pytest
 
+from kvnode.core.keys import encode_key
 from kvnode.core.messages.events import ErrorCode, Outcome, ReplicaRead, ReplicaWrite, WriteKind
 from kvnode.core.requests.quorum.operations import OPERATION_ID_MAX
+from kvnode.core.typed_keys import MEMBER_MARK
 from kvnode.core.versions.paxos_note import ballot_of
 from kvnode.core.writes.conditional import Conditional
-from kvnode.core.writes.put import Put
+from kvnode.core.writes.put import Delete, Put
 from kvproto.formats.conditional import Action, Condition, ConditionalRequest, Verdict
-from tests.support.core.cluster import Envelope
+from tests.support.core.cluster import Envelope, nothing
 from tests.support.core.conditional import (
     PARTITION,
     attempt,
@@ -143,3 +145,29 @@ def test_a_proposer_that_has_lost_its_proposal_to_damage_does_not_count_itself(c
     cluster.deliver()
     assert result_of(cluster, slow).value == b"2"
     assert call(cluster, ADD, amount=1, is_exclusive=True).value == b"3"
+
+
+@pytest.mark.parametrize(
+    ("late", "since", "expected"),
+    [((PUT, Condition.NONE, b"late"), Delete(), None), ((DELETE,), Put(b"since"), b"since")],
+)
+def test_a_proposer_that_resumes_undoes_no_later_write_of_a_member(late, since, expected):
+    cluster, member = conditional_cluster(), encode_key("default", b"k", MEMBER_MARK + b"hfield")
+    first, second, _ = cluster.replicas(member)
+    cluster.put(member, b"before")
+    cluster.advance(0.01)
+    cluster.hold(lambda _sender, receiver, _message: receiver == first)
+    cluster.run(attempt(cluster, *late, key=member), to=first)  # The replies to PREPARE wait.
+
+    cluster.advance(0.01)
+    cluster.hold(nothing)
+    cluster.drops = lambda _sender, receiver, _message: receiver == first
+    cluster[second].node.coordinator.on_slow_peers(frozenset({first}))
+    assert call(cluster, *late, key=member, to=second).verdict is Verdict.WON
+    cluster.advance(0.01)
+    cluster.run(cluster.write_request(since, member), to=second)
+    cluster.advance(0.01)
+    cluster.drops = nothing
+    cluster.release()
+    cluster.advance(1)
+    assert [cluster.get(member, to=node, r=3).value for node in cluster.hosts] == [expected] * 3
