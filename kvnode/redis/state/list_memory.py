@@ -140,6 +140,8 @@ class ListMemory:
     invalidations: int = 0
     is_suspect: bool = False
     """Whether the length may be wrong, so that the next pass should come soon."""
+    may_lack_pushes: bool = False
+    """Whether a push took the list over, and so may have overlapped with another home's pushes."""
     has_found_item: bool = False
     """Whether the running pass has found an item."""
     passing: asyncio.Event | None = None

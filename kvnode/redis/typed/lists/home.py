@@ -2,7 +2,8 @@
 
 A node that becomes a list's home raises the header's `created` by a few ticks, which changes
 nothing for users. Every command reads the header, so a former home notices that its memory is out
-of date, even if it never noticed that it had been replaced.
+of date, even if it never noticed that it had been replaced. Pushes share the key's latch, so the
+former home's may still be in flight. The next command of another kind therefore counts again.
 """
 
 from __future__ import annotations
@@ -60,11 +61,20 @@ class _EarlyPage(NamedTuple):
 class HomeList:
     """A list, as one command sees it at the list's home. `open` must run before any other step."""
 
-    def __init__(self, session: Session, key: bytes, memory: ListMemory, *, writes: bool) -> None:
+    def __init__(
+        self,
+        session: Session,
+        key: bytes,
+        memory: ListMemory,
+        *,
+        writes: bool,
+        is_push: bool = False,
+    ) -> None:
         self.session, self.host, self.memory = session, session.host, memory
         self._new_key = partial(TypedKey, session, key, KeyType.LIST, writes=writes)
         self.key = self._new_key()
         self._keeps_its_time = bool(session.moment.at_ms) and not writes
+        self._is_push = is_push
         self._early: _EarlyPage | None = None
 
     # ---- opening ---------------------------------------------------------------------------
@@ -131,7 +141,12 @@ class HomeList:
         self._check_watermark()
         is_foreign = key.header.created > memory.created
         if is_foreign and not passes.has_just_had_long_pass(memory, key.now_ms):
+            memory.may_lack_pushes |= self._is_push
             yield from self._take_over(is_probe)
+        if memory.may_lack_pushes and not self._is_push:
+            memory.may_lack_pushes, memory.is_suspect = False, True
+            if not passes.is_large(memory):
+                memory.invalidate()
         if not memory.is_counted:
             yield from self._await_count(is_probe)
         elif memory.passing is None and passes.is_pass_due(memory, key.now_ms):

@@ -44,10 +44,15 @@ def interval_ms(memory: ListMemory) -> int:
     return min(max(_INTERVAL_MIN_MS, _REST_TIMES * memory.pass_took_ms), _INTERVAL_MAX_MS)
 
 
+def is_large(memory: ListMemory) -> bool:
+    """Return whether a list's last pass has taken long."""
+    return memory.pass_took_ms > _INTERVAL_MIN_MS
+
+
 def has_just_had_long_pass(memory: ListMemory, now_ms: int) -> bool:
     """Return whether another pass now would keep a large list from serving commands."""
-    took_ms = memory.pass_took_ms
-    return took_ms > _INTERVAL_MIN_MS and now_ms < memory.passed_ms + _SUSPECT_REST_TIMES * took_ms
+    rest_ms = _SUSPECT_REST_TIMES * memory.pass_took_ms
+    return is_large(memory) and now_ms < memory.passed_ms + rest_ms
 
 
 def start_pass(session: Session, key: bytes, memory: ListMemory) -> None:

@@ -51,7 +51,7 @@ def _on_list(
         @wraps(body)
         def procedure(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Reply]:
             with session.host.lists.use(session.keyspace, key) as memory, ExitStack() as cleanup:
-                home = HomeList(session, key, memory, writes=writes)
+                home = HomeList(session, key, memory, writes=writes, is_push=not needs_count)
                 yield from opening(home, arguments, cleanup)
                 if needs_count:
                     yield from claims.resolve_claims(home)

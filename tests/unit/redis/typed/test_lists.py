@@ -19,6 +19,7 @@ from kvnode.redis.state.list_memory import ListMemories
 from kvnode.redis.state.session import node_session
 from kvnode.redis.typed.keys import TypedKey
 from kvnode.redis.typed.lists import claims, passes, procedures, takers
+from kvnode.redis.typed.lists.home import HomeList
 from kvnode.redis.values.headers import member_scan, retire_if_empty
 from kvnode.runtime.clients.requests import ConditionalCall, ScanRequest, Write
 from tests.support.clients.resp import Error, packed
@@ -469,6 +470,23 @@ def test_a_returning_home_notices_that_another_has_served_the_list(no_passes, mo
         assert await redis("LRANGE", "k", 0, 9) == [b"y", b"x", b"b", b"c", b"z"]
 
     on_a_node(test)
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"), [("LLEN k", 3), ("LRANGE k 0 -1", [b"a", b"b", b"c"])]
+)
+async def test_a_new_home_finds_a_push_that_was_still_running_at_the_old_one(
+    site, no_passes, command, expected
+):
+    redis = site.connect()
+    await redis("RPUSH", "k", "a")
+    old = await replace_home(site)
+    with old.use("default", b"k") as memory:
+        running = HomeList(session_of(site), b"k", memory, writes=True)
+        await site.run_steps(running.open())
+        assert await redis("RPUSH", "k", "c") == 2
+        await site.run_steps(running.push([b"b"], is_right=True))
+    assert await redis.pipeline(command) == [expected]
 
 
 async def test_an_expiry_that_passes_while_the_home_looks_for_items_is_not_cancelled(site):
