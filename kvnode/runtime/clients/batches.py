@@ -9,6 +9,9 @@ The core soon gives up a read or write that depends on suspected nodes, so that 
 another coordinator. The executor's callers have no other, and many cannot repeat a write of unknown
 outcome. Such an operation is therefore submitted again until those nodes respond or are down, or
 its deadline has passed. A repeated write keeps its id.
+
+Peers close the links of a node that is paused. For a moment after it has resumed, operations that
+lack a quorum are therefore submitted again too.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.requests import Caller
 from kvnode.runtime.clients.validation import rejection
 from kvnode.runtime.tracing import Tracing, conditional_name
+from kvnode.runtime.watchdog import BACKLOG_S, CheckPause
 from kvproto.formats.reasons import Reason
 from kvproto.formats.traces import Trace
 
@@ -40,6 +44,7 @@ Op = ClientGet | ClientWrite | ClientList
 OnResults = Callable[[list[Any]], None]
 """Receives some of a batch's results: a `ListResult` for a scan, and otherwise a `Result`."""
 
+_RECONNECT_S = 0.02
 _SPAN_NAMES = {ClientGet: "get", ClientWrite: "put", ClientList: "list"}
 
 
@@ -121,22 +126,30 @@ class PendingBatch:
         """
         final: list[Result | ListResult] = []
         repeats: list[Op] = []
+        is_rejoining = self._repeater is not None and self._repeater[0].check_pause() < BACKLOG_S
         for result in results:
             op = self._unanswered.get(result.id)
             if type(result) is not Failure or op is None:
                 final.append(result)
-            elif self._repeater and _may_repeat(op, result):
-                self._given_up[op.id] = result
+            elif self._repeater and _may_repeat(op, result, is_rejoining=is_rejoining):
+                if result.outcome is not Outcome.NOT_APPLIED:
+                    self._given_up[op.id] = result
                 repeats.append(op)
             elif result.outcome is Outcome.NOT_APPLIED or _is_read_timeout(op, result):
                 # An earlier failure says more: that a write may be applied, or why a read waited.
                 final.append(self._given_up.get(op.id, result))
             else:
                 final.append(result)
-        if self._repeater and repeats:
-            submitter, caller = self._repeater
-            submitter.submit(repeats, caller, (), self.push, is_repeat=True)
+        if repeats and is_rejoining:
+            asyncio.get_running_loop().call_later(_RECONNECT_S, self._repeat, repeats)
+        elif repeats:
+            self._repeat(repeats)
         return final
+
+    def _repeat(self, ops: list[Op]) -> None:
+        if self._repeater and (ops := [op for op in ops if op.id in self._unanswered]):
+            submitter, caller = self._repeater
+            submitter.submit(ops, caller, (), self.push, is_repeat=True)
 
     def abort(self, why: str) -> None:
         """Fail the unanswered operations without waiting for the core, which may yet apply them."""
@@ -166,7 +179,8 @@ class PendingBatch:
 class Submitter:
     """Starts batches of validated operations."""
 
-    def __init__(self, host: BatchHost, tracing: Tracing) -> None:
+    def __init__(self, host: BatchHost, tracing: Tracing, check_pause: CheckPause) -> None:
+        self.check_pause = check_pause
         self._host = host
         self._tracing = tracing
 
@@ -226,12 +240,13 @@ def first_failure(results: Sequence[object]) -> Failure | None:
     return next((result for result in results if isinstance(result, Failure)), None)
 
 
-def _may_repeat(op: Op, failure: Failure) -> bool:
-    if failure.reason is not Reason.NOT_RESPONDING:
-        return False
-    if isinstance(op, ClientWrite):
-        return failure.outcome is Outcome.UNCERTAIN and op.operation.may_forward_twice
-    return isinstance(op, ClientGet)
+def _may_repeat(op: Op, failure: Failure, *, is_rejoining: bool) -> bool:
+    is_suspected = failure.reason is Reason.NOT_RESPONDING
+    if isinstance(op, ClientWrite) and failure.outcome is Outcome.UNCERTAIN:
+        return (is_suspected or is_rejoining) and op.operation.may_forward_twice
+    if is_rejoining and failure.code is ErrorCode.UNAVAILABLE:
+        return True
+    return is_suspected and isinstance(op, ClientGet)
 
 
 def _is_read_timeout(op: Op, failure: Failure) -> bool:

@@ -104,7 +104,7 @@ class Executor:
         self.fail = host.fail
         self.validator = validator
         self.clock = clock
-        self.submitter = Submitter(host, tracing)
+        self.submitter = Submitter(host, tracing, check_pause)
         self._increments = IncrementCombiner(self.submitter, wall_ms)
         self.conditionals = ConditionalRunner(
             self.submitter,

@@ -96,6 +96,8 @@ def test_write_that_meets_a_newer_version_is_repeated_once_above_it() -> None:
 GIVEN_UP = Failure(
     0, ErrorCode.UNCERTAIN, Outcome.UNCERTAIN, "given up", 0, (), Reason.NOT_RESPONDING
 )
+UNACKNOWLEDGED = GIVEN_UP._replace(reason=Reason.OTHER)
+DOWN = Failure(0, ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED, "n2 and n3 are down", 0, ())
 
 
 @pytest.mark.parametrize("operation", [Put(b"v"), Delete(), Increment(b"1")])
@@ -107,9 +109,24 @@ def test_write_that_depends_on_a_suspected_node_is_sent_again_unchanged(operatio
 
 
 def test_write_stays_uncertain_if_the_suspected_node_turns_out_to_be_down() -> None:
-    down = Failure(0, ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED, "n2 is down", 0, ())
-    (result,) = ScriptedHost(GIVEN_UP, down).execute(Write("", b"k", Put(b"v")))
+    (result,) = ScriptedHost(GIVEN_UP, DOWN).execute(Write("", b"k", Put(b"v")))
     assert result.outcome is Outcome.UNCERTAIN
+
+
+@pytest.mark.parametrize(
+    ("script", "outcome"),
+    [
+        ([DOWN, UNACKNOWLEDGED, STORED], None),
+        ([DOWN, DOWN, DOWN], Outcome.NOT_APPLIED),
+        ([UNACKNOWLEDGED, DOWN, DOWN], Outcome.UNCERTAIN),
+    ],
+)
+def test_write_waits_briefly_for_the_links_of_a_node_that_has_resumed(script, outcome) -> None:
+    host, since_pause = ScriptedHost(*script), iter([0.0, 0.5, 1.5])
+    host.executor.submitter.check_pause = lambda: next(since_pause)
+    (result,) = host.execute(Write("", b"k", Put(b"v")))
+    assert getattr(result, "outcome", None) is outcome
+    assert host.writes == 3 * host.writes[:1] and host.open_sessions == 0
 
 
 READ_GIVEN_UP = GIVEN_UP._replace(code=ErrorCode.UNAVAILABLE, outcome=Outcome.NONE)
