@@ -50,7 +50,7 @@ class ClusterNodes:
         }
 
     def node(self, name: str) -> NodeFiles:
-        """Return the address and file paths of the node with id `name`."""
+        """Return the `id`, `address`, `port`, `folder` and `log` of the node with id `name`."""
         return self._node(name).files
 
     def pid(self, name: str) -> int | None:
