@@ -60,7 +60,8 @@ class Receipts:
             self._settle(is_lost=True)
         elif session.client.has_eof or has_sent_eof(self._transport):
             self._poll()
-        elif session.follow_ups[-1].awaits_receipt:
+        # `has_sent_eof` clears the error of a reset, which the transport would then take for EOF.
+        elif session.follow_ups[-1].awaits_receipt and not has_failed(self._transport):
             delay_ms = min(RECEIPT_MS, session.host.limits.pop_in_doubt_ms / 4)
             self._timer = self._loop.call_later(delay_ms / 1_000, self._poll)
         else:
