@@ -164,7 +164,9 @@ os._exit(0)
 
 _HOOKS = "py-call-uwsgi-fork-hooks"
 _AFTER_FORK = "py-call-osafterfork = true"
-_BEFORE_3_13 = pytest.mark.skipif(sys.version_info >= (3, 13), reason="the option crashes uWSGI")
+_BEFORE_3_13 = pytest.mark.skipif(
+    sys.version_info >= (3, 13), reason="runs only before 3.13: the option crashes uWSGI"
+)
 _HOLDER = """
 import kvclient, os, sys, uwsgi
 from kvclient._api import lease

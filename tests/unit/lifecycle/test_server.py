@@ -340,10 +340,7 @@ async def test_process_pause_ends_client_streams(tmp_path: Path) -> None:
             assert await pipeline.read()
             node.server._watchdog._last -= 60
             node.server._watchdog.beat()
-            # The node closes a relayed connection, so that no call that has waited in it runs.
-            with pytest.raises(grpc.aio.AioRpcError) as ended:
-                await pipeline.read()
-            assert ended.value.code() is grpc.StatusCode.UNAVAILABLE
+            assert await pipeline.read() is grpc.aio.EOF
         assert not (await get(node, b"k")).found
 
 

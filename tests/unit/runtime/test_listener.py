@@ -244,6 +244,8 @@ async def test_burst_of_relayed_connections_stays_within_the_file_limit(
     admitted.
     """
     hello = frames.PREFACE + frames.settings_frame({})
+    # The number of connections grows with the files of earlier tests, and no other limit may apply.
+    monkeypatch.setattr(unauthenticated, "CONNECTIONS_MAX", 1 << 20)
     async with House() as house:
         gc.collect()  # files that earlier tests have left
         before = highest_file() + 1
