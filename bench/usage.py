@@ -1,20 +1,19 @@
-"""Reads the CPU time and memory of processes from /proc.
+"""Reads the CPU time and memory of processes on Linux.
 
-CPU time is the user and system time of all threads, with a resolution of one clock tick (10 ms).
-The machine's total is read too, to show how much other processes used.
+CPU time is the user and system time of all threads, from the process's CPU-time clock, which counts
+nanoseconds. The machine's total, in ticks of 10 ms, shows how much other processes used.
 """
 
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 PROC = Path("/proc")
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
-_UTIME, _STIME = 11, 12
-"""Indexes into /proc/PID/stat, counted from after the command name (see proc_pid_stat(5))."""
 _IDLE = (3, 4)
 """The indexes of idle and iowait in the first line of /proc/stat."""
 _GUESTS = 8
@@ -39,11 +38,10 @@ class Usage:
         )
 
 
-def cpu_seconds(stat: str) -> float:
-    """Return user plus system time from the text of /proc/PID/stat."""
-    # The command name can contain spaces and parentheses, so split at the last parenthesis.
-    fields = stat.rpartition(")")[2].split()
-    return (int(fields[_UTIME]) + int(fields[_STIME])) / _TICKS_PER_S
+def cpu_seconds(pid: int) -> float:
+    """Return the CPU time of a process. Raise OSError if the process is gone."""
+    # This is the id that clock_getcpuclockid(3) returns. Python does not have that function.
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def busy_seconds(stat: str) -> float:
@@ -55,9 +53,7 @@ def busy_seconds(stat: str) -> float:
 def read(pids: Mapping[str, int]) -> Usage:
     """Return the CPU time of the processes and the machine. Raise OSError if a process is gone."""
     return Usage(
-        processes={
-            name: cpu_seconds((PROC / f"{pid}/stat").read_text()) for name, pid in pids.items()
-        },
+        processes={name: cpu_seconds(pid) for name, pid in pids.items()},
         machine=busy_seconds((PROC / "stat").read_text()),
     )
 

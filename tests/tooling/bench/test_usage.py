@@ -1,8 +1,10 @@
-"""Tests of reading CPU time and memory from /proc."""
+"""Tests of reading CPU time and memory of processes."""
 
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 import time
 
 import pytest
@@ -13,10 +15,17 @@ from bench.usage import Usage
 pytestmark = pytest.mark.slow
 
 
-def test_command_name_may_contain_spaces_and_parentheses() -> None:
-    ticks = os.sysconf("SC_CLK_TCK")
-    fields = ["S", *["0"] * 10, str(3 * ticks), str(2 * ticks), "0"]
-    assert usage.cpu_seconds(f"77 (a) (b c) {' '.join(fields)}") == 5.0
+def test_cpu_time_of_another_process_is_read_until_it_is_gone() -> None:
+    program = "import time; print(time.process_time(), flush=True); input()"
+    with subprocess.Popen(
+        [sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as child:
+        assert child.stdout is not None
+        reported_s = float(child.stdout.readline())
+        assert reported_s <= usage.cpu_seconds(child.pid) < reported_s + 0.05
+        child.communicate(b"\n")
+    with pytest.raises(OSError, match="Invalid argument"):
+        usage.cpu_seconds(child.pid)
 
 
 def test_busy_time_excludes_the_idle_and_guest_fields() -> None:
