@@ -239,11 +239,11 @@ def isolation_cost(arguments: argparse.Namespace) -> int:
 
 
 def web_request_calls(arguments: argparse.Namespace) -> int:
-    """Print the latency of the calls of a web request, relative to a put or a get."""
+    """Print the latency and the nodes' CPU time of the calls of a web request."""
     where = _machine(arguments.dir)
     plan = web_calls.Plan(
-        callers=arguments.callers, keys=arguments.keys, seconds=arguments.seconds,
-        rounds=arguments.rounds, parent=arguments.dir,
+        calls=arguments.calls, callers=arguments.callers, keys=arguments.keys,
+        seconds=arguments.seconds, rounds=arguments.rounds, parent=arguments.dir,
     )  # fmt: skip
     measured = web_calls.measure(plan, arguments.baseline, _print_line)
     settings = _kept(arguments) | {"baseline": measured["baseline"]}

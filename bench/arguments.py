@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
-from bench import bulk, cas, data_types, feed, isolation, profiler
+from bench import bulk, cas, data_types, feed, isolation, profiler, web_calls
 from bench.compare import FIGURES
 from bench.redis_clients import scenario
 from bench.target import SYSTEMS
@@ -155,10 +155,18 @@ def _add_web_calls(parser: argparse.ArgumentParser) -> None:
         metavar="CHECKOUT",
         help="alternate with the nodes and the client of this checkout",
     )
+    parser.add_argument(
+        "--calls",
+        nargs="+",
+        choices=web_calls.CALLS,
+        default=[*web_calls.CALLS],
+        metavar="CALL",
+        help="measure only these, and the calls that they need: %(choices)s",
+    )
     parser.add_argument("--callers", type=_several(_positive), default=(1, 50), metavar="N,...")
     parser.add_argument("--keys", type=_several(_positive), default=(1, 200), metavar="N,...")
     _add_resp(parser)
-    parser.set_defaults(seconds=0.2, rounds=7)
+    parser.set_defaults(seconds=0.5, rounds=11)
 
 
 def _add_shop(parser: argparse.ArgumentParser) -> None:

@@ -10,6 +10,7 @@ import itertools
 import json
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeAlias
@@ -28,6 +29,7 @@ _VALUE = b"v" * 100
 _ENTRIES = [(f"entry{number}", _VALUE) for number in range(10)]
 _FIELDS = {f"field{number}": _VALUE for number in range(5)}
 _TTL_S = 3600
+_CART_ITEMS = 5
 
 
 def _operations(
@@ -41,6 +43,7 @@ def _operations(
     collections = {key: db.collection(key) for key in keys}
     registers: dict[str, str] = {}
     scores = itertools.count(1)  # An unchanged score would need no write.
+    requests: Counter[str] = Counter()
 
     def put_if(key: str) -> Any:
         if key in registers:
@@ -50,6 +53,16 @@ def _operations(
 
     def get_latest(key: str) -> Any:
         return db.get_latest(registers[key]) if key in registers else put_if(key)
+
+    async def shop_request(key: str) -> None:
+        """Make the request of shop.py for one customer. This needs an `AsyncClient`."""
+        number, item = divmod(requests[key], _CART_ITEMS)
+        requests[key] += 1
+        cart = db.hash(f"cart-{key}-{number}")
+        await db.touch(f"touched-{key}", ttl=_TTL_S)
+        await collect(cart.items())
+        await cart.put(f"item{item}", _VALUE)
+        await db.list("jobs").append(f"{key}:{number}:{item}".encode())
 
     return {
         "load values": lambda key: db.put_many([(key, _VALUE), (f"touched-{key}", _VALUE)]),
@@ -71,6 +84,7 @@ def _operations(
         "sorted set incr": lambda key: db.sorted_set(f"scores-{key}").incr("field1"),
         "append": lambda key: db.list(f"queue-{key}").append(_VALUE),
         "popleft": lambda key: db.list(f"queue-{key}").popleft(),
+        "shop request": shop_request,
     }
 
 

@@ -321,7 +321,9 @@ def _web_calls(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     about = (
         "The callers share one `AsyncClient`. A hash has five fields of 100 bytes, and a sorted\n"
         "set has five members. The cost divides a call's median latency by that of a put or a get\n"
-        "with the same callers and keys. The memory is the resident size of all three nodes.\n"
+        "with the same callers and keys. A shop request renews a session, reads a cart, adds an\n"
+        "item and appends a job to one shared list. The CPU time per call and the resident memory\n"
+        "are those of all three nodes together.\n"
     )
     if baseline := document["baseline"]:
         about += f"The baseline is commit `{baseline}`. A ratio below 1 is an improvement on it.\n"

@@ -1,4 +1,4 @@
-"""Measures the calls of a web request, relative to a put or a get and to another checkout.
+"""Measures the latency and the nodes' CPU time of the calls of a web request, in two checkouts.
 
 Invariants:
 - Each checkout runs its own nodes and client. They run a call back to back, in alternating order.
@@ -36,6 +36,7 @@ CALLS = {
     "sorted set incr": "put",
     "append": "put",
     "popleft": "put",
+    "shop request": "put",
 }
 """Each call, in the order of a round, and the call that its latency is divided by."""
 _LOADS = ("load values", "load hashes", "load scores")
@@ -49,6 +50,7 @@ _COMMIT = "from kvnode.bench import machine; print(machine.describe()['commit'])
 class Plan:
     """The parameters of the benchmark. Every number of callers runs on every number of keys."""
 
+    calls: Sequence[str]
     callers: Sequence[int]
     keys: Sequence[int]
     seconds: float
@@ -90,17 +92,27 @@ def _keys(distinct: int, count: int) -> list[str]:
     return [f"key{number % distinct}-of-{distinct}" for number in range(count)]
 
 
+def _with_required(calls: Sequence[str]) -> list[str]:
+    """Return the calls in the order of a round, with their reference calls and popleft's append."""
+    required = {*calls, *(CALLS[call] for call in calls)}
+    if "popleft" in calls:
+        required.add("append")
+    return [call for call in CALLS if call in required]
+
+
 def measure(plan: Plan, baseline: Path | None, report: Callable[[str], None]) -> dict[str, Any]:
-    """Return the baseline's commit or None, and each side's p50s and memory in every round.
+    """Return the baseline's commit or None, and each side's p50s, CPU times and memory by round.
 
     Raises:
         BenchError: A node did not start, or a call failed.
     """
     checkouts = {"own": ROOT} | ({"baseline": baseline} if baseline else {})
     commit = baseline and _commit(baseline)
-    cases = [*itertools.product(plan.callers, plan.keys, CALLS)]
-    p50_ms: dict[tuple[int, int, str], dict[str, list[float]]] = {
-        case: defaultdict(list) for case in cases
+    cases = [*itertools.product(plan.callers, plan.keys, _with_required(plan.calls))]
+    rows: dict[tuple[int, int, str], dict[str, Any]] = {
+        case: dict(zip(("callers", "keys", "call"), case, strict=True))
+        | {"p50_ms": defaultdict(list), "cpu_us": defaultdict(list)}
+        for case in cases
     }
     memory_mib: dict[str, list[float]] = defaultdict(list)
     rates = dict.fromkeys(cases, 0.0)
@@ -120,18 +132,17 @@ def measure(plan: Plan, baseline: Path | None, report: Callable[[str], None]) ->
                     used = _keys(keys, max(count, _CALLS_MIN, _CALLS_PER_CALLER_MIN * callers))
                 means = []
                 for name in in_turn([*sides], number):
+                    before = usage.read(sides[name].pids)
                     latencies = sides[name].run(call, used, callers)
+                    cpu_s = sum(usage.read(sides[name].pids).since(before).processes.values())
                     means.append(statistics.mean(latencies))
                     if number:
-                        p50_ms[case][name].append(1e3 * statistics.median(latencies))
+                        rows[case]["p50_ms"][name].append(1e3 * statistics.median(latencies))
+                        rows[case]["cpu_us"][name].append(1e6 * cpu_s / len(latencies))
                 rates[case] = callers / statistics.mean(means)
             for name, side in sides.items() if number else ():
                 memory_mib[name].append(sum(map(usage.resident_mib, side.pids.values())))
-    rows = [
-        {"callers": callers, "keys": keys, "call": call, "p50_ms": each}
-        for (callers, keys, call), each in p50_ms.items()
-    ]
-    return {"baseline": commit, "rows": rows, "memory_mib": memory_mib}
+    return {"baseline": commit, "rows": [*rows.values()], "memory_mib": memory_mib}
 
 
 def document(
@@ -143,29 +154,31 @@ def document(
 
 
 def tables(kept: Mapping[str, Any]) -> list[list[list[str]]]:
-    """Return the tables of the latencies and of the memory, each starting with its header row."""
-    p50_ms = {(row["callers"], row["keys"], row["call"]): row["p50_ms"] for row in kept["rows"]}
-    latencies = [["call", "callers", "keys", "p50 ms", "cost"]]
+    """Return the tables of the calls and of the memory, each starting with its header row."""
+    rows = {(row["callers"], row["keys"], row["call"]): row for row in kept["rows"]}
+    calls = [["call", "callers", "keys", "p50 ms", "cost", "CPU us"]]
     memory = [["memory", "MiB"]]
     if kept["baseline"]:
-        latencies[0] += ["baseline p50 ms", "baseline cost", "ratio", "quartiles"]
+        calls[0] += ["baseline p50 ms", "baseline cost", "baseline CPU us"]
+        calls[0] += ["p50 ratio", "p50 quartiles", "CPU ratio", "CPU quartiles"]
         memory[0] += ["baseline MiB", "ratio"]
-    for (callers, keys, call), sides in p50_ms.items():
+    for (callers, keys, call), row in rows.items():
         cells = [call, f"{callers:,}", f"{keys:,}"]
         for side in ("own", "baseline") if kept["baseline"] else ("own",):
-            cost = _compared(p50_ms[callers, keys, CALLS[call]][side], sides[side])
+            cost = _compared(rows[callers, keys, CALLS[call]]["p50_ms"][side], row["p50_ms"][side])
             cells += [f"{cost.new:.2f}", f"{cost.ratio:.2f} {CALLS[call]}s"]
-        if kept["baseline"]:
-            change = _compared(sides["baseline"], sides["own"])
+            cells.append(f"{statistics.median(row['cpu_us'][side]):,.0f}")
+        for metric in ("p50_ms", "cpu_us") if kept["baseline"] else ():
+            change = _compared(row[metric]["baseline"], row[metric]["own"])
             cells += [f"{change.ratio:.2f}x", "{:.2f}-{:.2f}".format(*change.quartiles)]
-        latencies.append(cells)
+        calls.append(cells)
     for title, rounds in (("median of the rounds", slice(None)), ("at the end", slice(-1, None))):
         own = kept["memory_mib"]["own"][rounds]
         memory.append([title, f"{statistics.median(own):,.0f}"])
         if kept["baseline"]:
             change = _compared(kept["memory_mib"]["baseline"][rounds], own)
             memory[-1] += [f"{change.old:,.0f}", f"{change.ratio:.2f}x"]
-    return [latencies, memory]
+    return [calls, memory]
 
 
 def _compared(old: Sequence[float], new: Sequence[float]) -> compare.Row:

@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
 # Repeats every measurement, and replaces the page, data and plots in this directory, and the table in
-# the project's README. It takes about 75 minutes, and needs an otherwise idle machine.
+# the project's README. It takes about 80 minutes, and needs an otherwise idle machine.
 #
 #     make.sh            measure the committed tree
 #     make.sh STEP...    measure only these steps, and keep the other results on the page
 #     make.sh --smoke    try the steps briefly, and write the page to a temporary directory
 #
-# If BASELINE names another checkout, the step web-calls compares with it.
+# If BASELINE names another checkout, the step web-calls compares with it. The published results use
+# the last release: git worktree add OLD ba893165 && (cd OLD && python3 dev.py setup)
 #
 # It needs a C compiler, the development environment and `pip install -e '.[peers,page]' hatchling`.
 # Some steps also need root, etcd, Redis, Go, Node.js with npm, strace, or Java with Maven.

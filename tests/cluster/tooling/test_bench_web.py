@@ -22,7 +22,17 @@ def test_every_web_call_is_measured_on_both_checkouts(tmp_path):
     result = json.loads(kept.read_text())
     assert [row["call"] for row in result["rows"]] == [*web_calls.CALLS]
     assert all(row["p50_ms"].keys() == {"own", "baseline"} for row in result["rows"])
+    assert all(row["cpu_us"]["own"][0] > 0 < row["cpu_us"]["baseline"][0] for row in result["rows"])
     assert list(tmp_path.iterdir()) == [kept]
+
+
+def test_selected_web_call_is_measured_with_the_calls_that_it_needs(tmp_path):
+    kept = tmp_path / "result.json"
+    words = ["--callers", "1", "--keys", "1", "--seconds", "0.001", "--rounds", "1"]
+    words += ["--calls", "popleft", "--dir", str(tmp_path), "--json", str(kept)]
+    assert main(["web-calls", *words]) == 0
+    rows = json.loads(kept.read_text())["rows"]
+    assert [row["call"] for row in rows] == ["put", "append", "popleft"]
 
 
 @pytest.mark.parametrize("store", ["kvnode", "sentinel"])

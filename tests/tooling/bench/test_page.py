@@ -141,15 +141,20 @@ def test_web_calls_are_compared_with_a_get_and_with_the_baseline_of_the_same_rou
         "get": {"own": [1, 2, 4], "baseline": [1, 1, 1]},
         "hash get": {"own": [2, 8, 8], "baseline": [4, 16, 4]},
     }
-    rows = [{"callers": 50, "keys": 1, "call": call, "p50_ms": p50_ms[call]} for call in p50_ms]
+    cpu_us = {"own": [900, 1200, 1500], "baseline": [1000, 2000, 2000]}
+    rows = [
+        {"callers": 50, "keys": 1, "call": call, "p50_ms": p50_ms[call], "cpu_us": cpu_us}
+        for call in p50_ms
+    ]
     memory_mib = {"own": [90, 100, 150], "baseline": [100, 100, 100]}
     measured = {"baseline": "decade", "rows": rows, "memory_mib": memory_mib}
     document = web_calls.document(machine=MACHINE, settings={}, measured=measured)
     text, _ = page.render([("web-calls.json", document)])
-    assert "| hash get | 50 | 1 | 8.00 | 2.00 gets | 4.00 | 4.00 gets | 0.50x | 0.50-2.00 |" in text
+    own = "| hash get | 50 | 1 | 8.00 | 2.00 gets | 1,200 |"
+    assert f"{own} 4.00 | 4.00 gets | 2,000 | 0.50x | 0.50-2.00 | 0.75x | 0.60-0.90 |" in text
     assert "| at the end | 150 | 100 | 1.50x |" in text
     text, _ = page.render([("web-calls.json", {**document, "baseline": None})])
-    assert "| hash get | 50 | 1 | 8.00 | 2.00 gets |\n" in text
+    assert f"{own}\n" in text
 
 
 def test_readme_leaves_out_a_comparison_that_lacks_one_of_the_stores() -> None:
