@@ -258,8 +258,8 @@ def shop_requests(arguments: argparse.Namespace) -> int:
     from bench import shop  # noqa: PLC0415 (redis-py is optional)
 
     plan = shop.Plan(
-        callers=arguments.callers, seconds=arguments.seconds, timeout_s=arguments.timeout_s,
-        down_after_ms=arguments.down_after_ms,
+        callers=arguments.callers, processes=arguments.processes, seconds=arguments.seconds,
+        timeout_s=arguments.timeout_s, down_after_ms=arguments.down_after_ms,
     )  # fmt: skip
     shown, rows = tee(shop.measure(plan, arguments.stores, arguments.faults, _print_line))
     _show_rows("shop", arguments, shown)

@@ -175,6 +175,7 @@ def _add_shop(parser: argparse.ArgumentParser) -> None:
     add("--stores", nargs="+", choices=scenario.STORES, default=scenario.STORES, help="the stores")
     add("--faults", nargs="+", choices=faults, default=("none", "kill", "freeze"), help="the runs")
     add("--callers", type=_positive, default=50, metavar="N", help="concurrent requests")
+    add("--processes", type=_positive, default=8, metavar="N", help="callers with blocking clients")
     add("--seconds", type=_duration, default=15.0, help="duration of each run")
     add("--timeout-s", type=_duration, default=10.0, help="for an operation with its retries")
     add("--down-after-ms", type=_positive, default=1_000, help="Sentinel's down-after-milliseconds")

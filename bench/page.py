@@ -333,9 +333,10 @@ def _web_calls(name: str, document: Document) -> tuple[list[str], list[Plot]]:
 
 def _shop(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     about = (
-        "Each of {callers} callers repeats a request that renews a session, reads the cart, adds "
-        "an item and pushes\na job. Redis has Sentinel, `appendfsync always`, `WAIT 1` after each "
-        "write, and a\n`down-after-milliseconds` of {down_after_ms:,}. Both clients retry an "
+        "Each caller repeats a request that renews a session, reads the cart, adds an item and "
+        "pushes a job.\nTasks share one asynchronous client, and each process has its own blocking "
+        "client.\nRedis has Sentinel, `appendfsync always`, `WAIT 1` after each "
+        "write, and a\n`down-after-milliseconds` of {down_after_ms:,}. The tasks retry an "
         "operation for up to {timeout_s:g} s. A node fails\nafter a third of the run and stays "
         "down. Each row is one run. A stall delays only one request of each\ncaller, so read the "
         "slowest request together with the p99. The [guide](../README.md#the-shops-requests)\n"

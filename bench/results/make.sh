@@ -104,7 +104,7 @@ step resp resp --seconds 0.6 -- --seconds 0.05 --rounds 1
 step redis-clients redis-clients --pause-ms 400 --timeout-s 10 -- --clients redis-py --failures 1 --down-s 0 --pause-ms 10
 step single single --rounds 3 -- --keys 20 --rounds 1
 step web-calls web-calls --baseline "${BASELINE-}" -- --callers 4 --keys 8 --seconds 0.01 --rounds 1
-step shop shop -- --callers 4 --seconds 1 --faults kill
+step shop shop -- --callers 4 --processes 2 --seconds 1 --faults none kill
 step many run "${load[@]}" --workload put-many,get-many --in-flight 1 -- "${short[@]}"
 step failover failover --systems kvnode,etcd --rate 200 --seconds 10 --kill-after 2 --rounds 3 -- --seconds 2 --kill-after 1 --rounds 1
 step sick sick --systems kvnode,etcd -- --only frozen --seconds 0.5

@@ -48,3 +48,16 @@ def test_shop_outlasts_a_frozen_node_and_becomes_a_section(store, tmp_path):
     if store == "sentinel":  # kvclient does not retry an append that may have been applied.
         assert row["failed"] == 0
     assert f"| {store} | freeze |" in page.render([(kept.name, result)])[0]
+
+
+@pytest.mark.parametrize("store", ["kvnode", "sentinel"])
+def test_healthy_shop_also_runs_in_processes_with_blocking_clients(store, tmp_path):
+    if store == "sentinel" and not shutil.which("redis-server"):
+        pytest.skip("redis-server is not installed")
+    kept = tmp_path / "result.json"
+    words = ["--stores", store, "--faults", "none", "--callers", "3", "--processes", "2"]
+    assert main(["shop", *words, "--seconds", "0.5", "--json", str(kept)]) == 0
+    rows = json.loads(kept.read_text())["rows"]
+    assert [row["callers"] for row in rows] == ["3 tasks", "2 processes"]
+    assert all(row["requests/s"] > 0 for row in rows)
+    assert not any(row["failed"] or row["lost"] or row["doubled"] for row in rows)
