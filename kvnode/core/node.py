@@ -174,7 +174,6 @@ class Node:
         self.replica.newest_member = partial(newest_member, store)
         self.runner = Runner(self.replica.request_ids, store)
         self.journal_responder = JournalResponder(self.replica, self.runner)
-        self.latches = Latches(number, lambda: self.replica.topology, self.peer_levels)
         self.hints = hints
         self.fallback = Fallback(self.replica, hints)
         first_id = actor & 0xFFFF_FFFF
@@ -189,6 +188,9 @@ class Node:
             self.replica, self.fallback, limits, cluster_key=cluster_key, first_id=first_id,
             acceptor=self.acceptor, enable_conditional=switch.enable,
         )  # fmt: skip
+        self.latches = Latches(
+            number, lambda: self.replica.topology, self.peer_levels, self.coordinator.own_copy
+        )
         self.space: Space = self.replica.space
         self.space.is_healthy = self.coordinator.is_healthy
         self.hint_relay = HintRelay(

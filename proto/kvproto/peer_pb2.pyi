@@ -319,15 +319,11 @@ class LatchBatch(_message.Message):
     COUNT_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
     MODES_FIELD_NUMBER: _builtins.int
-    SINCE_FIELD_NUMBER: _builtins.int
+    KEYSPACE_FIELD_NUMBER: _builtins.int
     GRANTED_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
-    CHANGES_FIELD_NUMBER: _builtins.int
-    DISTURBED_FIELD_NUMBER: _builtins.int
-    since: _builtins.int
-    """The latest `changes` that the sender had received before it made the requests."""
-    changes: _builtins.int
-    """Rises whenever a writer releases a latch. Not sent before 0.7.0."""
+    PREFIXES_FIELD_NUMBER: _builtins.int
+    LEAVES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def released(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The ids of earlier requests, granted or not. They apply before the new requests."""
@@ -349,15 +345,21 @@ class LatchBatch(_message.Message):
     @_builtins.property
     def modes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
+    def keyspace(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """If not empty, the request wants leaves with its grant. Not sent before 0.8.0."""
+
+    @_builtins.property
     def granted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The responses, in the other direction."""
 
     @_builtins.property
     def refused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
-    def disturbed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The granted requests that have waited, or whose latches another stream's writer may have released after `since`."""
+    def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The hash tree's leaves for the keys of the granted requests (kvnode.core.requests.quorum.own_copy), in columns."""
 
+    @_builtins.property
+    def leaves(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
@@ -368,15 +370,15 @@ class LatchBatch(_message.Message):
         count: _abc.Iterable[_builtins.int] | None = ...,
         names: _abc.Iterable[_builtins.int] | None = ...,
         modes: _abc.Iterable[_builtins.int] | None = ...,
-        since: _builtins.int = ...,
+        keyspace: _abc.Iterable[_builtins.str] | None = ...,
         granted: _abc.Iterable[_builtins.int] | None = ...,
         refused: _abc.Iterable[_builtins.int] | None = ...,
-        changes: _builtins.int = ...,
-        disturbed: _abc.Iterable[_builtins.int] | None = ...,
+        prefixes: _abc.Iterable[_builtins.int] | None = ...,
+        leaves: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "count", b"count", "disturbed", b"disturbed", "granted", b"granted", "id", b"id", "modes", b"modes", "names", b"names", "overtakes", b"overtakes", "refused", b"refused", "released", b"released", "since", b"since", "waits", b"waits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "granted", b"granted", "id", b"id", "keyspace", b"keyspace", "leaves", b"leaves", "modes", b"modes", "names", b"names", "overtakes", b"overtakes", "prefixes", b"prefixes", "refused", b"refused", "released", b"released", "waits", b"waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -19,6 +19,7 @@ from kvnode.core.base.codes import Outcome as Outcome
 from kvnode.core.base.codes import Status as Status
 from kvnode.core.base.codes import WriteKind as WriteKind
 from kvnode.core.base.instants import Instant as Instant
+from kvnode.core.base.leaf_match import LeafMatch
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages.background import (
     BackgroundRequests,
@@ -164,6 +165,8 @@ class ClientGet(NamedTuple):
     """Whether the result gets `Detail.versions`."""
     accepts_loss: bool = False
     """Whether a key that may have been lost counts as absent (kvnode.core.replica.lost_ranges)."""
+    match: LeafMatch | None = None
+    """Lets this node's own record stand for the quorum, as long as the match holds."""
 
 
 class ClientDigest(NamedTuple):

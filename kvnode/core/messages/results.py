@@ -104,6 +104,8 @@ class GetResult(NamedTuple):
     """The hash of this node's record if the client compares the replicas itself (a direct read), or
     0 for a quorum read.
     """
+    is_own_copy: bool = False
+    """Whether `ClientGet.match` has spared the read its messages."""
 
 
 class DigestResult(NamedTuple):

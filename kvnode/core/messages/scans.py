@@ -14,6 +14,7 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from kvnode.core.base.codes import Status
+from kvnode.core.base.leaf_match import LeafMatch
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Keyspace
@@ -168,6 +169,8 @@ class ClientList(NamedTuple):
     """The latches of the command that scans, for which the scan must not wait."""
     accepts_loss: bool = False
     """Whether the scan passes over lost ranges (kvnode.core.replica.lost_ranges)."""
+    match: LeafMatch | None = None
+    """As in `ClientGet`. The range must lie within one collection."""
 
 
 class ListedKey(NamedTuple):
@@ -197,6 +200,8 @@ class ListResult(NamedTuple):
     """Whether the coordinator is serving other clients, and therefore slows long scans down."""
     is_latched: bool = False
     """Whether the page is of one key, and was read under that key's latch."""
+    is_own_copy: bool = False
+    """As in `GetResult`."""
 
 
 @dataclass(slots=True)

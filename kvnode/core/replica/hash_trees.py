@@ -444,6 +444,14 @@ class HashTrees:
                 shown = [a ^ b for a, b in zip(shown, held[first : first + count], strict=True)]
         return shown
 
+    def leaf_at(self, token: int, n: int) -> int | None:
+        """Return the leaf for a token in the tree for one n, or None if that must be rebuilt."""
+        place = token >> self._shift
+        if (partition := place >> LEAF_BITS) in self._unknown:
+            return None
+        leaves = self._leaves.get(partition << _N_BITS | n)
+        return 0 if leaves is None else leaves[place & (LEAVES - 1)]
+
     def leaf_bounds(
         self, partition: Partition, first: int, last: int
     ) -> tuple[bytes, bytes | None]:

@@ -294,6 +294,11 @@ class RecordStore:
         """Return whether `is_dirty` holds for a key in a range. An empty `end` means no bound."""
         return any(start <= key and (key < end or not end) for key in self._unsynced)
 
+    def unsynced_prefixes(self, size: int) -> set[bytes]:
+        """Return the first `size` bytes of the dirty keys. This is exact even between turns."""
+        durable = self.durable_turn
+        return {key[:size] for key, turn in self._unsynced.items() if turn > durable}
+
     def is_dropped(self, key: StorageKey) -> bool:
         """Return whether the key's keyspace has been dropped."""
         return self._dropped is not None and keyspace_of(key) in self._dropped

@@ -34,7 +34,6 @@ from kvnode.redis.execution.resends import may_write
 from kvnode.redis.execution.rights import keyspace_after, note_denial, require_rights, selected_keys
 from kvnode.redis.execution.table import (
     COMMANDS,
-    ONE_KEY,
     READS,
     SUBCOMMANDS,
     WRITES,
@@ -56,7 +55,7 @@ from kvnode.redis.state.shared_calls import ALONE
 from kvnode.redis.state.watch import Watch
 from kvnode.redis.values.headers import retire_if_empty
 from kvnode.redis.values.latching import release_latches, take_latches
-from kvnode.redis.values.reading_ahead import read_ahead
+from kvnode.redis.values.own_reads import with_own_reads
 from kvnode.redis.values.wholes import as_whole, new_moment
 
 ARGUMENTS_MAX = 250_000
@@ -81,8 +80,6 @@ _NAME_BYTES_MAX = 32
 _RUN_ALONE = (Order.ALONE, Order.POP)
 _READ, _PUT, _PUSH, _MEMBERS = Order.READ, Order.PUT, Order.PUSH, Order.MEMBERS
 """Access to enum members is slow."""
-_READING_FIRST = _READ, _PUSH, _MEMBERS
-_MAPPINGS = "hashes", "sorted_sets"
 _RUN_OTHERS = frozenset(("EXEC", "EVAL", "EVAL_RO", "EVALSHA", "EVALSHA_RO"))
 _QUEUED = Status("QUEUED")
 
@@ -202,11 +199,8 @@ class Wave:
                         return [reply]
                     share = None
                 try:
-                    yield from take_latches(
-                        session,
-                        {session.keyspace: latches},
-                        may_read_ahead=stages is None and _may_read_ahead(session, first),
-                    )
+                    reads = stages is not None or first.order is not _PUT
+                    yield from take_latches(session, {session.keyspace: latches}, reads=reads)
                 except CommandError as error:
                     self.calls = [_refused(session, call, error, began_ns) for call in self.calls]
                 self._waited_ns = monotonic_ns() - began_ns
@@ -282,14 +276,6 @@ class Wave:
         return with_span(
             steps, begin, command.name, session.keyspace, is_alone=len(self.calls) == 1
         )
-
-
-def _may_read_ahead(session: Session, call: Call) -> bool:
-    """Return whether a command usually begins with reads, and can be abandoned after those."""
-    command = call.command
-    if command is None or call.is_one_step or call.observation or session.watch or session.whole:
-        return False
-    return call.order in _READING_FIRST or (command.keys is ONE_KEY and command.group in _MAPPINGS)
 
 
 def _refused(session: Session, call: Call, error: CommandError, began_ns: int) -> Call:
@@ -419,13 +405,12 @@ def _run_call(
             try:
                 reply = handler(session, call.arguments)
                 if type(reply) is GeneratorType:
-                    reply = yield from reply
+                    is_get = session.whole is None and call.order is _READ
+                    reply = yield from with_own_reads(session, reply) if is_get else reply
             except WrongType:
                 reply = yield from _run_again(session, call, handler)
         else:
-            begin = partial(_begin_whole, session, call, handler)
-            is_early = session.latches.is_reading_ahead
-            reply = yield from read_ahead(session, begin) if is_early else begin()
+            reply = yield from with_own_reads(session, _begin_whole(session, call, handler))
         if memory is not None and call.order is _READ:
             memory.hold(size_of_reply(reply))  # The reply waits for the rest of its wave.
     except Postponed:

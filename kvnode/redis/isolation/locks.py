@@ -23,7 +23,7 @@ from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
 from kvnode.redis.values import leases
 from kvnode.redis.values.access import is_usable
-from kvnode.redis.values.latching import contended, longest_wait_ms, without_latches
+from kvnode.redis.values.latching import compare_again, contended, longest_wait_ms, without_latches
 from kvnode.redis.values.leases import Lease, Name
 from kvnode.runtime.clock import now_us
 
@@ -59,9 +59,11 @@ def run_locked(
     if len(wanted) > LOCKS_MAX:
         what = "a script or a watched transaction"
         raise CommandError(f"{what} can lock at most {LOCKS_MAX:,} keys, got {len(wanted):,}")
-    locks = Locks(session)
+    locks, matched = Locks(session), [*session.latches.matches]
     try:
         yield from locks.acquire(wanted, now_us() + 1_000 * longest_wait_ms(session))
+        if wanted:
+            yield from compare_again(session, matched)
         result = yield from run(locks)
     except Exception:
         yield from locks.release()

@@ -112,6 +112,14 @@ class RedisMetrics(Collector):
             ),
         ):
             yield CounterMetricFamily(f"kvnode_redis_{name}", text, value=value)
+        reading = CounterMetricFamily(
+            "kvnode_redis_reading_commands",
+            "Commands that read only this node's replica (own_copy), or needed a quorum read.",
+            labels=("source",),
+        )
+        for source, count in zip(("quorum", "own_copy"), host.totals.reading_commands, strict=True):
+            reading.add_metric((source,), count)
+        yield reading
 
     def _commands(self) -> Iterator[Metric]:
         """Yield only the series that have occurred, because all of them would be thousands."""

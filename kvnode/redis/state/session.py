@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from random import Random
 from time import monotonic
 from typing import Generic, NamedTuple, Protocol
 
+from kvnode.core.base.leaf_match import LeafMatch
 from kvnode.core.base.moment import PRESENT, Moment
 from kvnode.core.node import Node
 from kvnode.core.requests.latches.requester import Hold
@@ -57,6 +58,8 @@ class Totals:
     summary_hits: int = 0
     summary_misses: int = 0
     skipped_latches: int = 0
+    reading_commands: list[int] = field(default_factory=lambda: [0, 0])
+    """The commands that have needed a quorum read, and those that have read only this node."""
 
 
 @dataclass(slots=True)
@@ -238,8 +241,8 @@ class HeldLatches:
     names: set[int] = field(default_factory=set)
     is_alone: bool = False
     """Whether the wave has only one command."""
-    is_reading_ahead: bool = False
-    """Whether that command has begun although its latches have not been granted yet."""
+    matches: dict[tuple[str, int], LeafMatch] = field(default_factory=dict)
+    """By keyspace and prefix, the keys that may be read here (kvnode.redis.values.own_reads)."""
 
 
 @dataclass(slots=True)
@@ -356,8 +359,7 @@ class Session:
 
         A pipeline's commands run in lockstep, a script's may be buffered, and spans need requests.
         """
-        is_latched_alone = self.latches.is_alone and not self.latches.is_reading_ahead
-        return is_latched_alone and self.may_block and self.host.begin_trace is None
+        return self.latches.is_alone and self.may_block and self.host.begin_trace is None
 
     @property
     def sharing_group(self) -> Hashable:
@@ -365,8 +367,10 @@ class Session:
         return id(self.caller), self.keyspace, self.terms.kind
 
     @contextmanager
-    def joined_by(self, attempts: Iterable[Attempt | None]) -> Iterator[None]:
-        """Make the block's writes respect the ends of these attempts too."""
+    def joined_by(self, attempts: Sequence[Attempt | None]) -> Iterator[None]:
+        """Run a block for several commands, whose attempts' ends its writes must all respect."""
+        if len(attempts) > 1:  # The others may have begun after the leaves were compared.
+            self.latches.matches.clear()
         terms = self.terms
         self.terms = terms._replace(companions=(*terms.companions, *filter(None, attempts)))
         try:

@@ -33,10 +33,10 @@ from kvnode.redis.protocol.replies import CommandError, Reply, WrongType
 from kvnode.redis.state.session import Host, Session, node_session
 from kvnode.redis.state.terms import NO_TERMS, Allowance, Attempt, Terms
 from kvnode.redis.values.attempts import under_terms
-from kvnode.redis.values.reading_ahead import confirm_latches
 from kvnode.redis.values.wholes import as_whole
 from kvnode.runtime.peers.calls import CALL_BYTES_MAX, OVERDUE, Respond
 from kvproto.formats.released_texts import Carrier, decode_reason, encode_message
+from kvproto.formats.token import token
 from kvproto.peer_pb2 import HomeRequest, HomeResponse, HomeValue
 
 CALL_TIMEOUT_S = 30.0
@@ -123,8 +123,6 @@ def call_home(
     _require_support(host, session.terms)
     homes = _healthy_first(host, replicas_of(host.node.topology, session.keyspace, key))
     generation = _generation(host, session.keyspace)
-    if homes[:1] != [host.node.number] or host.why_unable():
-        yield from confirm_latches(session)
     if len(homes) > 1 and (yield from _fails_to_respond(host, homes[0])):
         try:
             return (yield from _call(session, key, procedure, arguments, homes[1:], generation))
@@ -182,7 +180,11 @@ def _call(
                 must_finish,
                 session.terms,
             )
-            if (data := (yield from host.neighbours.call(node, request, CALL_TIMEOUT_S))) is None:
+            data = yield from host.neighbours.call(node, request, CALL_TIMEOUT_S)
+            if not registered.reads:  # Its writes may not have reached this node yet.
+                session.latches.matches.clear()
+                host.node.latches.own_copy.invalidate(token(session.keyspace, key))
+            if data is None:
                 continue
             response = _parse_response(data)
             if response.HasField("value"):

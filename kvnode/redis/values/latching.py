@@ -13,13 +13,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TypeVar
 
+from kvnode.core.base.leaf_match import PREFIX_SHIFT
 from kvnode.core.requests.latches.requester import Hold, Wanted
 from kvnode.core.requests.latches.table import READING, Modes
 from kvnode.core.requests.scan.latched_reads import NESTED_WAIT_MS
 from kvnode.redis.procedures.steps import LatchWait, Steps
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
-from kvnode.redis.state.shared_calls import next_pass
 from kvnode.redis.values.leases import lease_ms
 from kvproto.formats.token import token
 
@@ -31,11 +31,10 @@ goes on without the latch.
 """
 
 
-def take_latches(session: Session, wanted: Wanted, *, may_read_ahead: bool = False) -> Steps[None]:
+def take_latches(session: Session, wanted: Wanted, *, reads: bool = True) -> Steps[None]:
     """Take those of the latches that the session has not requested yet.
 
-    With `may_read_ahead`, this can return before they are granted. It then sets
-    `is_reading_ahead`, and the command must run as kvnode.redis.values.reading_ahead describes.
+    `reads` says whether the command may read its keys, and so has a use for matches.
 
     Raises:
         CommandError: The session's first latches stayed busy for too long.
@@ -43,27 +42,14 @@ def take_latches(session: Session, wanted: Wanted, *, may_read_ahead: bool = Fal
     if session.latches.holds:
         is_granted = yield from request_latches(session, wanted, LATE_WAIT_MS)
         session.host.totals.skipped_latches += not is_granted
-    elif hold := _acquire(session, wanted):
+    elif hold := _acquire(session, wanted, reads):
         if not hold.is_granted:
-            latches = session.host.node.latches
-            if may_read_ahead and latches.may_read_ahead(hold):
-                # If more commands on the key arrive in this pass, they had better run together.
-                yield next_pass()
-                if latches.may_read_ahead(hold):
-                    session.latches.is_reading_ahead = True
-                    return
-            yield from await_grant(session, hold)
-        if session.whole is not None:
-            session.begin_again()
-
-
-def await_grant(session: Session, hold: Hold) -> Steps[None]:
-    """Wait for a session's first latches, or raise CommandError if they stay busy for too long."""
-    if not hold.is_granted:
-        yield LatchWait(hold, longest_wait_ms(session))
-    if not hold.is_granted:
-        release_latches(session)
-        raise contended()
+            yield LatchWait(hold, longest_wait_ms(session))
+        if not hold.is_granted:
+            release_latches(session)
+            raise contended()
+        session.latches.matches.update(hold.matches)
+        session.begin_again()
 
 
 def request_latches(session: Session, wanted: Wanted, timeout_ms: int) -> Steps[bool]:
@@ -73,19 +59,32 @@ def request_latches(session: Session, wanted: Wanted, timeout_ms: int) -> Steps[
         keyspace: {name: mode for name, mode in modes.items() if name not in names}
         for keyspace, modes in wanted.items()
     }
-    if (hold := _acquire(session, wanted)) and not hold.is_granted:
+    if (hold := _acquire(session, wanted, reads=True)) is None:
+        return True
+    if not hold.is_granted:
         yield LatchWait(hold, timeout_ms)
-    if hold and is_first:
+    if hold.is_granted:
+        session.latches.matches.update(hold.matches)
+    if is_first:
         session.begin_again()
-    return hold is None or hold.is_granted
+    return hold.is_granted
 
 
-def _acquire(session: Session, wanted: Wanted) -> Hold | None:
+def compare_again(session: Session, keys: Iterable[tuple[str, int]]) -> Steps[None]:
+    """Get new matches for keys that are latched already, given by keyspace and prefix."""
+    wanted: Wanted = {}
+    for keyspace, prefix in keys:  # No command uses such a latch, so it is granted at once.
+        wanted.setdefault(keyspace, {})[prefix << PREFIX_SHIFT] = READING
+    session.latches.names.difference_update(*wanted.values())
+    yield from request_latches(session, wanted, LATE_WAIT_MS)
+
+
+def _acquire(session: Session, wanted: Wanted, reads: bool) -> Hold | None:
     """Begin to take latches for the session, unless there are none."""
     if not any(wanted.values()):
         return None
     held = session.latches
-    hold = session.host.node.latches.acquire(wanted, overtakes=bool(held.holds))
+    hold = session.host.node.latches.acquire(wanted, overtakes=bool(held.holds), compares=reads)
     held.holds.append(hold)
     held.names.update(*wanted.values())
     return hold
@@ -97,7 +96,7 @@ def release_latches(session: Session) -> None:
     while held.holds:
         session.host.node.latches.release(held.holds.pop())
     held.names.clear()
-    held.is_reading_ahead = False
+    held.matches.clear()
 
 
 def suspend_latches(session: Session) -> Wanted:

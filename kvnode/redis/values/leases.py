@@ -80,6 +80,7 @@ def acquire_all(
     ends_us = now_us() + 1_000 * ttl_ms
     request = ConditionalRequest(Action.PUT, Condition.ABSENT, ttl_ms=ttl_ms, is_exclusive=True)
     results = yield from _call([ConditionalCall(*key, request, moment=_MOMENT) for key in keys])
+    session.latches.matches.clear()  # The previous holder may have written without the latch.
     return [_taken(key, result, ends_us) for key, result in zip(keys, results, strict=True)]
 
 

@@ -90,7 +90,10 @@ OnResponse = Callable[[int, Response], None]
 
 
 class Executor:
-    """Runs reads, writes and scans with this node as their coordinator."""
+    """Runs reads, writes and scans with this node as their coordinator.
+
+    `on_written` gets the storage key of each write, before the write's result is reported.
+    """
 
     def __init__(
         self,
@@ -99,7 +102,9 @@ class Executor:
         clock: HybridClock,
         tracing: Tracing,
         check_pause: CheckPause = never_paused,
+        on_written: Callable[[bytes], None] = lambda _: None,
     ) -> None:
+        self.on_written = on_written
         self.check_pause = check_pause
         self.fail = host.fail
         self.validator = validator
@@ -236,16 +241,12 @@ class _Preparer:
 
     def _read(self, op_id: int, request: Read) -> ClientGet:
         keyspace, scope = self._target(request, request.r)
-        get = self._validator.build_get(
+        return self._validator.build_get(
             op_id, keyspace, request.key, request.collection, request.r, self._deadline_us,
             request.context, b"", request.explain, 0, scope, request.with_header,
-            request.moment.at_ms, request.is_use,
+            request.moment.at_ms, request.is_use, request.with_versions, request.accepts_loss,
+            request.match,
         )  # fmt: skip
-        if request.with_versions or request.accepts_loss:
-            return get._replace(
-                with_versions=request.with_versions, accepts_loss=request.accepts_loss
-            )
-        return get
 
     def _write(self, op_id: int, request: Write) -> ClientWrite:
         validator, operation, now_ms = self._validator, request.operation, self._now_ms
@@ -326,19 +327,24 @@ class Execution:
                 if (wait_s := _CANCELLATIONS_S - self._executor.check_pause()) > 0:
                     asyncio.get_running_loop().call_later(wait_s, self.on_results, [result])
                 elif isinstance(repeat := self._restamp(position, result), Failure):
-                    self._on_response(position, self._response(position, repeat))
+                    self._report(position, self._response(position, repeat))
                 else:
                     repeats.append(repeat)
             else:
-                self._on_response(position, self._response(position, result))
+                self._report(position, self._response(position, result))
         if repeats and not self.is_cancelled:
             self.submit(repeats)
+
+    def _report(self, position: int, response: Response) -> None:
+        if type(op := self._ops[position]) is ClientWrite:
+            self._executor.on_written(op.key)
+        self._on_response(position, response)
 
     def _on_first_attempt(
         self, position: int, call: ConditionalCall, result: Decision | Failure
     ) -> None:
         if (decision := final_decision(call, result)) is not None:
-            self._on_response(position, decision)
+            self._report(position, decision)
             return
         write, runner = self._ops[position], self._executor.conditionals
         assert isinstance(write, ClientWrite)
@@ -350,7 +356,7 @@ class Execution:
     def _on_finished(self, position: int, task: asyncio.Task[Decision | Failure]) -> None:
         try:
             if not task.cancelled():
-                self._on_response(position, task.result())
+                self._report(position, task.result())
         except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
             self._executor.fail(exc)
 

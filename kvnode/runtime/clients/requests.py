@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from typing import NamedTuple
 
+from kvnode.core.base.leaf_match import LeafMatch
 from kvnode.core.base.moment import PRESENT, Moment
 from kvnode.core.messages.events import Failure, GetResult, NodeNumber
 from kvnode.core.messages.scans import ListedKey, ScanDetail
@@ -40,6 +41,8 @@ class Read(NamedTuple):
     """Whether to return the stored versions in `detail`. An absent key may have no `detail`."""
     accepts_loss: bool = False
     """Whether a key that may have been lost counts as absent (kvnode.core.replica.lost_ranges)."""
+    match: LeafMatch | None = None
+    """Lets this node's own record stand for the quorum (kvnode.core.requests.quorum.own_copy)."""
     moment: Moment = PRESENT
     """It is the last field of each kind of request that has it."""
 
@@ -171,6 +174,8 @@ class ScanRequest(NamedTuple):
     """The latches of the command that scans, for which the scan must not wait."""
     accepts_loss: bool = False
     """As in `Read`. A scan for whole records, which is a backup's, always passes over a loss."""
+    match: LeafMatch | None = None
+    """As in `Read`. It needs a collection."""
 
 
 class ScanResult(NamedTuple):
@@ -194,6 +199,7 @@ class ScanResult(NamedTuple):
     is_at_end_token: bool = False
     is_throttled: bool = False
     is_latched: bool = False
+    is_own_copy: bool = False
 
 
 class FeedRequest(NamedTuple):

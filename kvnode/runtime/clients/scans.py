@@ -77,7 +77,7 @@ def build_scan(
         scope=scope if validator.topology.is_multi_region else None, stop=stop,
         is_use=request.is_use, held_latches=request.held_latches,
         awaits_commands=not (request.collection or span.is_entries_only),
-        accepts_loss=request.accepts_loss or what is ScanDetail.RECORDS,
+        accepts_loss=request.accepts_loss or what is ScanDetail.RECORDS, match=request.match,
     )  # fmt: skip
 
 
@@ -105,6 +105,7 @@ def scan_result(validator: Validator, scan: ClientList, page: ListResult) -> Sca
         is_at_end_token=b"" < scan.stop <= page.place,
         is_throttled=page.is_throttled,
         is_latched=page.is_latched,
+        is_own_copy=page.is_own_copy,
     )
 
 

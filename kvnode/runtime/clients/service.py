@@ -132,7 +132,9 @@ class ClientService:
         self._heartbeat_timer: Timer | None = None
         self._heartbeat_due_us = 0.0
         self._clock = pump.clock
-        self.executor = Executor(self, validator, node.clock, pump.tracing, check_pause)
+        self.executor = Executor(
+            self, validator, node.clock, pump.tracing, check_pause, node.latches.own_copy.on_written
+        )
         self._parts = PartGuard(
             LocalClient(self.executor),
             lambda: validator.topology,

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TypeVar
 
+from kvnode.core.base.leaf_match import LeafMatch
 from kvnode.core.base.moment import PRESENT, Moment
 from kvnode.core.constants import (
     CLIENT_TIMEOUT_MS_MAX,
@@ -168,6 +169,7 @@ class Validator:
         self, op_id: int, keyspace: Keyspace, key: bytes, collection: bytes, r: int,
         deadline_us: Instant, context: bytes, watermark: bytes, explain: bool, direct_epoch: int,
         scope: Scope | None = None, with_header: bool = False, at_ms: int = 0, is_use: bool = True,
+        with_versions: bool = False, accepts_loss: bool = False, match: LeafMatch | None = None,
     ) -> ClientGet:  # fmt: skip
         """Check the fields of a read, and return the core's operation.
 
@@ -185,7 +187,8 @@ class Validator:
                 raise InvalidOperation(str(exc)) from exc
         return ClientGet(
             op_id, stored_key, keyspace, r or keyspace.r, deadline_us, seen, watermark, explain,
-            direct_epoch, context, with_header, scope, at_ms, is_use,
+            direct_epoch, context, with_header, scope, at_ms, is_use, with_versions, accepts_loss,
+            match,
         )  # fmt: skip
 
     def build_write(

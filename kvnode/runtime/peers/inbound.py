@@ -120,7 +120,7 @@ class InboundLink:
         )
         self.calls = Pieces(self._request_frame)
         self.latches = IncomingLatches(
-            service.latch_table, service.clock, self._request_frame, self._end_if_silent
+            service.latches, service.clock, self._request_frame, self._end_if_silent
         )
 
     def push(self, messages: list[PeerMessage], size: int | None = None) -> None:
@@ -280,7 +280,7 @@ class InboundLinks:
         self.codec = codec
         self.limits = limits
         self.clock = pump.clock
-        self.latch_table = pump.latches.table
+        self.latches = pump.latches
         self._pump = pump
         self._check_pause = check_pause
         self._on_publications = on_publications

@@ -14,8 +14,8 @@ from collections import OrderedDict
 from collections.abc import Callable
 from itertools import islice
 
-from kvnode.core.requests.latches.requester import PART_LATCHES_MAX
-from kvnode.core.requests.latches.table import LatchRequest, LatchTable
+from kvnode.core.requests.latches.requester import PART_LATCHES_MAX, Latches, prefixes_of
+from kvnode.core.requests.latches.table import LatchRequest
 from kvnode.runtime.clock import Clock
 from kvnode.runtime.peers.codec import BadFrame
 from kvproto import peer_pb2
@@ -37,16 +37,11 @@ class OutgoingLatches:
         self._request_frame = request_frame
         self._requests: OrderedDict[int, LatchRequest] = OrderedDict()
         self._releases: list[int] = []
-        self.changes = 0
-        """The value that the peer's table has last reported on this stream."""
-        self._since = 0
         self.is_due = False
         """Whether the next frame must be filled."""
 
     def request(self, request: LatchRequest) -> None:
         """Send a request."""
-        if not self._requests:
-            self._since = self.changes
         self._requests[request.id] = request
         if not self.is_due:
             self._schedule()
@@ -70,11 +65,11 @@ class OutgoingLatches:
             modes += request.modes.values()
         if not taken:
             return False
-        batch.since = self._since
         batch.id.extend([each.id for each in taken])
         batch.waits.extend([each.waits for each in taken])
         batch.overtakes.extend([each.overtakes for each in taken])
         batch.count.extend([len(each.modes) for each in taken])
+        batch.keyspace.extend([each.keyspace for each in taken])
         batch.names.extend(names)
         batch.modes.extend(modes)
         if self._requests:
@@ -84,7 +79,7 @@ class OutgoingLatches:
     def clear(self) -> None:
         """Drop what was meant for an earlier stream."""
         self._requests.clear()
-        self._releases, self.is_due, self.changes = [], False, 0
+        self._releases, self.is_due = [], False
 
     def _schedule(self) -> None:
         self.is_due = True
@@ -95,7 +90,7 @@ class IncomingLatches:
     """The latches that one accepted stream holds or waits for.
 
     Args:
-        table: This node's table.
+        latches: This node's latches.
         clock: Schedules the checks.
         request_frame: Makes the stream write a frame, for which it calls `fill`.
         end_if_silent: Ends the stream if its peer has been silent for too long. Otherwise it
@@ -104,18 +99,16 @@ class IncomingLatches:
 
     def __init__(
         self,
-        table: LatchTable,
+        latches: Latches,
         clock: Clock,
         request_frame: Callable[[], None],
         end_if_silent: Callable[[], float | None],
     ) -> None:
-        self._table, self._clock = table, clock
+        self._table, self._own_copy, self._clock = latches.table, latches.own_copy, clock
         self._request_frame, self._end_if_silent = request_frame, end_if_silent
         self._requests: dict[int, LatchRequest] = {}
         self._granted: list[int] = []
         self._refused: list[int] = []
-        self._disturbed: list[int] = []
-        self._number = table.new_requester()
         self._is_watching = False
         self.is_due = False
         """Whether the next frame must be filled."""
@@ -126,7 +119,7 @@ class IncomingLatches:
         Raises:
             BadFrame: A request is malformed.
         """
-        requests, table, since = self._requests, self._table, batch.since
+        requests, table = self._requests, self._table
         for request_id in batch.released[:]:
             if (request := requests.pop(request_id, None)) is not None:
                 table.release(request)
@@ -135,8 +128,6 @@ class IncomingLatches:
                 raise BadFrame("a latch request has the id of an earlier one")
             if table.request(request):
                 self._granted.append(request.id)
-                if since and table.has_changed(request, since):
-                    self._disturbed.append(request.id)
             elif not request.waits:
                 self._refused.append(request.id)
                 continue
@@ -147,14 +138,19 @@ class IncomingLatches:
             self._watch()
 
     def fill(self, frame: peer_pb2.PeerFrame) -> None:
-        """Move the grants and refusals into a frame."""
-        batch = frame.latches
-        batch.changes = self._table.changes
+        """Move the grants with their leaves, and the refusals, into a frame."""
+        batch, compared = frame.latches, dict[str, dict[int, None]]()
         batch.granted.extend(self._granted)
-        if self._refused or self._disturbed:
+        for request in map(self._requests.get, self._granted):
+            if request is not None and request.keyspace:
+                compared.setdefault(request.keyspace, {}).update(prefixes_of(request))
+        for keyspace, prefixes in compared.items():
+            leaves = self._own_copy.durable_leaves(keyspace, prefixes)
+            batch.prefixes.extend(leaves)
+            batch.leaves.extend(leaves.values())
+        if self._refused:
             batch.refused.extend(self._refused)
-            batch.disturbed.extend(self._disturbed)
-            self._refused, self._disturbed = [], []
+            self._refused = []
         self._granted, self.is_due = [], False
 
     def close(self) -> None:
@@ -164,18 +160,19 @@ class IncomingLatches:
 
     def _requests_in(self, batch: peer_pb2.LatchBatch) -> list[LatchRequest]:
         counts = batch.count[:]
+        keyspaces = batch.keyspace[:] or [""] * len(counts)
         if not (
             len(batch.id) == len(batch.waits) == len(batch.overtakes) == len(counts)
-            and len(counts) <= sum(counts) == len(batch.names) == len(batch.modes)
+            and len(keyspaces) == len(counts) <= sum(counts) == len(batch.names) == len(batch.modes)
             and len(batch.names) < 2 * PART_LATCHES_MAX
         ):
             raise BadFrame("the columns of latch requests are inconsistent or too long")
         latches = zip(batch.names[:], batch.modes[:], strict=True)
-        rows = zip(batch.id[:], counts, batch.waits[:], batch.overtakes[:], strict=True)
-        common = self._on_granted, self._number
+        rows = zip(batch.id[:], counts, batch.waits[:], batch.overtakes[:], keyspaces, strict=True)
+        on_granted = self._on_granted
         return [
-            LatchRequest(number, dict(islice(latches, count)), waits, overtakes, *common)
-            for number, count, waits, overtakes in rows
+            LatchRequest(number, dict(islice(latches, count)), waits, overtakes, on_granted, name)
+            for number, count, waits, overtakes, name in rows
         ]
 
     def _release_all(self) -> None:
@@ -190,7 +187,6 @@ class IncomingLatches:
 
     def _on_granted(self, request_id: int) -> None:
         self._granted.append(request_id)
-        self._disturbed.append(request_id)
         self._schedule()
 
     def _schedule(self) -> None:

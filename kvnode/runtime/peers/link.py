@@ -461,9 +461,9 @@ class Peer:
             self.pump.submit(PeerRoundTrip(self.number, measured_us))
 
     def _on_latch_responses(self, batch: peer_pb2.LatchBatch) -> None:
-        self.latches.changes, disturbed = batch.changes, {*batch.disturbed}
+        leaves = dict(zip(batch.prefixes[:], batch.leaves[:], strict=False))
         for request_id in batch.granted[:]:
-            self.pump.latches.on_granted(request_id, is_disturbed=request_id in disturbed)
+            self.pump.latches.on_granted(request_id, leaves)
         for request_id in batch.refused[:]:
             self.pump.latches.on_refused(request_id)
         self._on_responses(())

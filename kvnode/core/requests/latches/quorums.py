@@ -23,6 +23,8 @@ class LatchQuorum(NamedTuple):
 
     nodes: tuple[int, ...]
     lacks_majority: bool = False
+    partner: int = 0
+    """The other node, if the majority consists of this node and one peer."""
 
 
 def choose_quorum(
@@ -56,7 +58,9 @@ def choose_quorum(
         nodes = best_first(topology, nodes, suspects=suspects, slow=slow, in_use=in_use, near=own)
         chosen |= dict.fromkeys(nodes[:needed])
         lacks_majority |= len(nodes) < needed
-    return LatchQuorum(tuple(chosen) or (own,), lacks_majority)
+    peers = [node for node in chosen if node != own]
+    is_pair = own in chosen and len(peers) == 1 and not lacks_majority
+    return LatchQuorum(tuple(chosen) or (own,), lacks_majority, peers[0] if is_pair else 0)
 
 
 def _majorities(

@@ -7,19 +7,21 @@ Invariants:
 - A part waits only while no later part is requested or granted, which rules out deadlock.
 - A hold is granted only under the current topology, and with no part at a node that is down.
 - A hold that reaches no majority is granted all the same, so both sides of a partition can write.
-- A hold that `may_read_ahead` and is granted undisturbed is as good as granted when it was
-  requested: every earlier holder that may have written had released its latches by then, and this
-  node's clock had seen its timestamps.
+- A peer's leaf is compared only if it was taken while the key's whole majority was latched. An
+  earlier holder could otherwise have written after it. That is certain only if the majority is
+  this node and that peer, and this node has granted its part at once.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
 from typing import Protocol, TypeAlias
 
+from kvnode.core.base.leaf_match import PREFIX_SHIFT, LeafMatch
 from kvnode.core.requests.latches.quorums import LatchQuorum, choose_quorum
 from kvnode.core.requests.latches.table import LatchRequest, LatchTable, Modes
+from kvnode.core.requests.quorum.own_copy import OwnCopy
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.ring.topology import Topology
@@ -27,6 +29,8 @@ from kvproto.formats.token import TOKEN_BITS
 
 PART_LATCHES_MAX = 4_096
 """The most latches in one request. More are divided into parts in the order of their names."""
+_COMPARED_MAX = 1_024
+"""A hold with more latches than this compares no leaves."""
 
 Wanted: TypeAlias = dict[str, Modes]
 """Latches by keyspace. The top bits of a latch's name are those of its key's token."""
@@ -37,11 +41,13 @@ def pin_of(name: int) -> int:
     return name ^ 1
 
 
+def prefixes_of(request: LatchRequest) -> dict[int, None]:
+    """Return the prefixes of a request's keys."""
+    return {name >> PREFIX_SHIFT: None for name in request.modes}
+
+
 class Grantor(Protocol):
     """A replica's table, or the link to it."""
-
-    changes: int
-    """The table's `changes` as last reported, or 0 if the replica has reported none."""
 
     def request(self, request: LatchRequest) -> bool | None:
         """Return whether the request is granted, or None if the response comes later."""
@@ -69,10 +75,14 @@ class Hold:
     lacks_majority: bool = False
     is_outdated: bool = False
     """Whether the topology or a peer's state has changed since the parts were chosen."""
-    is_disturbed: bool = False
-    """Whether another command may have written under its latches since they were requested."""
     is_everywhere: bool = False
     """Whether it needs every node at which a command can latch its keys, and not a majority."""
+    compared: str = ""
+    """The keyspace whose leaves the hold compares, or empty if it compares none."""
+    candidates: dict[int, LeafMatch] = field(default_factory=dict)
+    """By prefix, the matches that the peers' grants can confirm."""
+    matches: dict[tuple[str, int], LeafMatch] = field(default_factory=dict)
+    """The confirmed ones, by keyspace and prefix."""
 
 
 class Latches:
@@ -82,10 +92,13 @@ class Latches:
         number: This node.
         topology: Returns the current topology.
         levels: The peers' feature levels. Latches stay on this node until all peers know them.
+        own_copy: Compares the peers' leaves with this node's.
     """
 
-    def __init__(self, number: int, topology: Callable[[], Topology], levels: PeerLevels) -> None:
-        self.table = LatchTable()
+    def __init__(
+        self, number: int, topology: Callable[[], Topology], levels: PeerLevels, own_copy: OwnCopy
+    ) -> None:
+        self.table, self.own_copy = LatchTable(), own_copy
         self.holds: dict[Hold, None] = {}
         self.without_majority = 0
         """The number of holds that were granted by fewer than a majority of some key's replicas."""
@@ -99,14 +112,28 @@ class Latches:
         self.refresh()
 
     def acquire(
-        self, wanted: Wanted, *, overtakes: bool = False, is_everywhere: bool = False
+        self,
+        wanted: Wanted,
+        *,
+        overtakes: bool = False,
+        is_everywhere: bool = False,
+        compares: bool = False,
     ) -> Hold:
-        """Begin to take latches. Pass `overtakes` if the command holds others already."""
+        """Begin to take latches.
+
+        Args:
+            wanted: The latches.
+            overtakes: Whether the command holds others already.
+            is_everywhere: As in `Hold`.
+            compares: Whether the command is going to read, and so wants `Hold.matches`.
+        """
         if self._topology is not self._current_topology():
             self.refresh()
         hold = Hold(wanted, overtakes, [], [], is_everywhere=is_everywhere)
         self.holds[hold] = None
         hold.parts = parts = self._plan(hold, ())
+        if compares and len(wanted) == 1:
+            self._begin_comparing(hold)
         for part in parts:
             if part[2] or not self._request(hold, part, waits=part is parts[-1]):
                 break
@@ -116,20 +143,8 @@ class Latches:
     def release(self, hold: Hold) -> None:
         """Release a hold's latches, or stop waiting for them."""
         del self.holds[hold]
+        self._stop_comparing(hold)
         self._withdraw(hold.sent)
-
-    def may_read_ahead(self, hold: Hold) -> bool:
-        """Return whether a hold that has been requested is likely to be granted undisturbed.
-
-        This node must be one of its replicas. The others do not report this node's own commands.
-        """
-        is_only_user = False
-        for grantor, request in hold.sent:
-            if not grantor.changes:
-                return False
-            if grantor is self.table and not (is_only_user := self.table.is_only_user(request)):
-                return False
-        return is_only_user and len(hold.sent) == len(hold.parts) and not hold.is_disturbed
 
     def involves(self, node: int) -> bool:
         """Return whether any command holds or waits for a latch at a node."""
@@ -137,19 +152,23 @@ class Latches:
 
     # ---- events ----------------------------------------------------------------------------
 
-    def on_granted(self, request_id: int, *, is_disturbed: bool = True) -> None:
-        """Handle a replica's grant. That of a request which was withdrawn is ignored."""
+    def on_granted(self, request_id: int, leaves: Mapping[int, int] | None = None) -> None:
+        """Handle a replica's grant, which may come with leaves by prefix.
+
+        The grant of a request that was withdrawn is ignored.
+        """
         if (found := self._unanswered.pop(request_id, None)) is not None:
             hold, request = found
             request.is_granted = True
-            hold.is_disturbed |= is_disturbed
+            if leaves and hold.candidates:
+                self._compare(hold, request, leaves)
             self._advance(hold)
 
     def on_refused(self, request_id: int) -> None:
         """Handle a replica's refusal of a request that does not wait."""
         if (found := self._unanswered.pop(request_id, None)) is not None:
             hold, request = found
-            hold.is_disturbed = True
+            self._stop_comparing(hold)
             place = [each for _, each in hold.sent].index(request)
             hold.sent, later = hold.sent[:place], hold.sent[place + 1 :]
             self._withdraw(later)
@@ -182,8 +201,10 @@ class Latches:
         self._shift = TOKEN_BITS - topology.partition_bits
         self._is_supported = not self._levels.lacking(FeatureLevel.LATCHES, topology.members)
         self._quorums.clear()
+        self.own_copy.invalidate_all()  # A running command may have lost a latch.
         for hold in self.holds:  # This comes first, because changing one hold can advance another.
-            hold.is_outdated = hold.is_disturbed = True
+            hold.is_outdated = True
+            self._stop_comparing(hold)
         for hold in sorted(self.holds, key=lambda hold: not hold.is_granted):
             self._advance(hold)
 
@@ -236,10 +257,12 @@ class Latches:
         """Request a hold's next part. Return False if it is refused at once."""
         node, modes, continues = part
         self._last_id += 1
-        overtakes = hold.overtakes or hold.is_granted or continues
-        request = LatchRequest(self._last_id, modes, waits, overtakes, self.on_granted)
+        number, overtakes = self._last_id, hold.overtakes or hold.is_granted or continues
+        request = LatchRequest(number, modes, waits, overtakes, self.on_granted, hold.compared)
         grantor = self._grantors[node]
         if not (is_granted := grantor.request(request)):
+            if grantor is self.table:
+                self._stop_comparing(hold)
             if is_granted is False and not waits:
                 return False
             self._unanswered[request.id] = hold, request
@@ -253,6 +276,28 @@ class Latches:
         while sent:  # A release can call back, so these come last.
             grantor, request = sent.pop()
             grantor.release(request)
+
+    # ---- comparing leaves ------------------------------------------------------------------
+
+    def _begin_comparing(self, hold: Hold) -> None:
+        ((keyspace, modes),) = hold.wanted.items()
+        for name in modes if len(modes) <= _COMPARED_MAX else ():
+            partner = self._quorums[keyspace, name >> self._shift].partner
+            if partner and (prefix := name >> PREFIX_SHIFT) not in hold.candidates:
+                hold.candidates[prefix] = self.own_copy.watch(prefix, partner)
+                hold.compared = keyspace
+
+    def _compare(self, hold: Hold, request: LatchRequest, leaves: Mapping[int, int]) -> None:
+        for prefix in prefixes_of(request):
+            match, leaf = hold.candidates.get(prefix), leaves.get(prefix)
+            if match is not None and self.own_copy.is_equal(hold.compared, prefix, leaf):
+                hold.matches[hold.compared, prefix] = match
+
+    def _stop_comparing(self, hold: Hold) -> None:
+        if hold.compared:
+            for prefix in hold.candidates:
+                self.own_copy.unwatch(prefix)
+            hold.compared, hold.candidates, hold.matches = "", {}, {}
 
     # ---- choosing the parts ----------------------------------------------------------------
 

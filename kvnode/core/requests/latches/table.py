@@ -11,23 +11,18 @@ Invariants:
   - A request that *overtakes* gets a latch that nobody holds. Its command has other latches
     already, and the requests before it may be waiting for those.
 - A latch that nobody holds or waits for takes no memory.
-- `has_changed` may be true in vain, but never misses a release.
 """
 
 from __future__ import annotations
 
-from array import array
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
-from itertools import count
 from typing import Final, TypeAlias
 
 EXCLUSIVE: Final = 0
 READING: Final = 1
 """The mode that all readers of a key share."""
-_CHANGE_SLOTS: Final = 4_096
-"""Latches share this many records of their last release."""
 Modes: TypeAlias = dict[int, int]
 """The mode for each latch's name."""
 
@@ -49,8 +44,8 @@ class LatchRequest:
     overtakes: bool
     on_granted: Callable[[int], None]
     """Gets the id if the request is granted after it has waited."""
-    requester: int = 0
-    """Identifies the stream on which a peer has sent the request, or is 0 for this node."""
+    keyspace: str = ""
+    """If set, a peer's grant comes with its leaves for the latches' keys in this keyspace."""
     is_granted: bool = False
 
 
@@ -64,14 +59,6 @@ class LatchTable:
         self._queues: dict[int, OrderedDict[LatchRequest, None]] = {}
         self._equals: dict[frozenset[tuple[int, int]], dict[LatchRequest, None]] = {}
         """The waiting requests that have no exclusive mode, by their latches and modes."""
-        self.new_requester = count(1).__next__
-        """Returns the `requester` for a new stream."""
-        self.changes = 1
-        """Rises whenever latches are released whose holder may have written."""
-        self._changed_at = array("Q", bytes(8 * _CHANGE_SLOTS))
-        self._changed_by = array("Q", self._changed_at)
-        self._changed_by_other_at = array("Q", self._changed_at)
-        """For each slot, the last change, its requester, and the last change of any other one."""
 
     @property
     def is_empty(self) -> bool:
@@ -82,24 +69,6 @@ class LatchTable:
         """Return the names from `first` to `last` whose latches are held exclusively."""
         held = self._held
         return tuple(name for name in held if first <= name <= last and held[name] == EXCLUSIVE)
-
-    def is_only_user(self, request: LatchRequest) -> bool:
-        """Return whether a request is granted, and no other one shares or waits for its latches."""
-        is_shared = not self._sharers.keys().isdisjoint(request.modes)
-        return (
-            request.is_granted and not is_shared and self._queues.keys().isdisjoint(request.modes)
-        )
-
-    def has_changed(self, request: LatchRequest, since: int) -> bool:
-        """Return whether another requester may have written under one of a request's latches, and
-        released it after `changes` had the value `since`.
-        """
-        for name in request.modes:
-            slot = name % _CHANGE_SLOTS
-            is_own = self._changed_by[slot] == request.requester
-            if (self._changed_by_other_at if is_own else self._changed_at)[slot] > since:
-                return True
-        return False
 
     def request(self, request: LatchRequest) -> bool:
         """Grant a request if possible, or else queue it if it waits. Return whether it is granted.
@@ -118,9 +87,7 @@ class LatchTable:
     def release(self, request: LatchRequest) -> None:
         """Release a request's latches or stop its waiting, and grant the requests that are next."""
         if request.is_granted:
-            for name, mode in request.modes.items():
-                if mode != READING:
-                    self._note_change(name % _CHANGE_SLOTS, request.requester)
+            for name in request.modes:
                 if name not in self._sharers:
                     del self._held[name]
                 elif others := self._sharers.pop(name) - 1:
@@ -130,12 +97,6 @@ class LatchTable:
         if self._queues and not self._queues.keys().isdisjoint(request.modes):
             for granted in self._grant_waiters([*request.modes]):
                 granted.on_granted(granted.id)
-
-    def _note_change(self, slot: int, requester: int) -> None:
-        if self._changed_by[slot] != requester:
-            self._changed_by[slot] = requester
-            self._changed_by_other_at[slot] = self._changed_at[slot]
-        self._changed_at[slot] = self.changes = self.changes + 1
 
     def _grant_waiters(self, names: list[int]) -> list[LatchRequest]:
         """Grant what has become possible after a change to these latches."""

@@ -56,7 +56,7 @@ class DirectReader:
     def on_get(self, session: SessionId, get: ClientGet) -> bool:
         """Send a client the local value and its digest. Return False if a quorum read is needed."""
         key, replica = get.key, self._replica
-        if not self._is_authoritative(key, get.keyspace, get.epoch):
+        if not self.is_authoritative(key, get.keyspace, get.epoch):
             return False
         try:
             visible = replica.visible_value(key)
@@ -116,7 +116,7 @@ class DirectReader:
         answer, replica = self._ops.out.answer, self._replica
         for number, key, keyspace, epoch in asks:
             digest = NO_DIGEST
-            if self._is_authoritative(key, keyspace, epoch):
+            if self.is_authoritative(key, keyspace, epoch):
                 try:
                     digest = replica.digest(key) or _NOTHING_HELD
                 except UnreadableRecord:
@@ -124,8 +124,13 @@ class DirectReader:
             result = DigestResult(number, digest)
             answer(session, result, durable=replica.is_dirty(key))
 
-    def _is_authoritative(self, key: StorageKey, keyspace: Keyspace, epoch: int) -> bool:
-        """Return whether a coordinator would count this node's record towards r."""
+    def is_authoritative(
+        self, key: StorageKey, keyspace: Keyspace, epoch: int, end: bytes = b""
+    ) -> bool:
+        """Return whether a coordinator would count this node's record of a key towards r.
+
+        With `end`, that concerns all records from `key` up to `end`, within one partition.
+        """
         replica = self._replica
         topology, proofs = replica.topology, replica.proofs
         if epoch != topology.epoch or keyspace.other is not None or not self.has_met:
@@ -137,7 +142,7 @@ class DirectReader:
             return False
         if topology.transfers and topology.transfer(partition) is not None:
             return False
-        if proofs.lost.reports and replica.is_in_lost_range(key):
+        if proofs.lost.reports and proofs.lost.includes(key, end or key + b"\0", keyspace.stored):
             return False
         return proofs.is_whole or proofs.is_proven(partition)
 

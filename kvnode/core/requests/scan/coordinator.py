@@ -65,6 +65,7 @@ from kvnode.core.messages.events import (
 from kvnode.core.messages.scans import (
     ClientList,
     ClientLists,
+    KeyRange,
     ListedKey,
     ListResult,
     ScanDetail,
@@ -204,6 +205,13 @@ class ScanCoordinator:
         page, part = self._parts.get(response.id, (None, None))
         if page is None or part is None:
             return
+        if page.request.match is not None:  # The records may have changed while they were read.
+            if response.status is not Status.DONE:
+                page.request, page.is_own_copy = page.request._replace(match=None), False
+            if not self._may_read_own_copy(page, part.span, ()):
+                self._drop_parts(page)
+                self._start_step(page)
+                return
         if part.hinted and node in part.hinted.awaited:
             part.hinted.add(node, response)
         elif not part.is_awaiting(node):
@@ -318,10 +326,22 @@ class ScanCoordinator:
             for partition, span in page.next_parts(topology.partition_bits)
         ]
         for part in page.parts:
+            if self._may_read_own_copy(page, part.span, part.quorums):
+                part.use_only(self._replica.number)
             part.id = self._replica.request_ids.next(CLIENT_SCAN_TAG)
             self._parts[part.id] = (page, part)
         for part in page.parts:
             self._advance_part(page, part)
+
+    def _may_read_own_copy(self, page: ScanPage, span: KeyRange, quorums: Sequence[Quorum]) -> bool:
+        """Return whether this replica can stand for the quorums. If not, it never can again."""
+        request, own_copy = page.request, self._coordinator.own_copy
+        if request.match is None:
+            return False
+        if own_copy.serves(request.match, span.start, span.end, request.keyspace, quorums):
+            return True
+        page.request, page.is_own_copy = request._replace(match=None), False
+        return False
 
     def _advance_part(self, page: ScanPage, part: PagePart) -> None:
         """Merge the responses for one partition of a scan once r owners have responded.
@@ -617,6 +637,7 @@ class ScanCoordinator:
                 with_header=not is_entry(key),
                 scope=request.scope,
                 accepts_loss=request.accepts_loss,
+                match=request.match,
             )
             self._coordinator.on_get(INTERNAL, get)
 
@@ -628,6 +649,7 @@ class ScanCoordinator:
                 part.end_before(key, result._replace(id=page.request.id))
             else:
                 assert isinstance(result, GetResult)
+                page.is_own_copy &= result.is_own_copy
                 part.take_read(key, result, page.request.what, self._wall_ms)
                 if may_return(part, key, result, self._wall_ms):
                     self._read_again(page, part, [key])

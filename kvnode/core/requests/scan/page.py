@@ -123,6 +123,10 @@ class PagePart:
         self.failure: Failure | None = None
         """The error that stopped the scan of this partition's range, if any."""
 
+    def use_only(self, node: NodeNumber) -> None:
+        """Let one replica's response stand for the quorums."""
+        self.quorums, self.owners = (Quorum((node,), 1),), (node,)
+
     @property
     def is_done(self) -> bool:
         """Whether this partition's part of the scan has finished or failed, with no reads
@@ -267,8 +271,8 @@ class ScanPage:
 
     __slots__ = (
         "_bytes", "_first", "_hard_end", "_held", "_last", "_records_per_key", "_soft_end", "count",
-        "ends_at", "failure", "is_remote", "is_small", "latched_reads", "listed", "parts", "place",
-        "request", "session", "step_began", "step_keys", "weak_until", "width",
+        "ends_at", "failure", "is_own_copy", "is_remote", "is_small", "latched_reads", "listed",
+        "parts", "place", "request", "session", "step_began", "step_keys", "weak_until", "width",
     )  # fmt: skip
 
     def __init__(
@@ -278,6 +282,8 @@ class ScanPage:
         self.is_remote = round_trip_us > 0
         """Whether each step waits for another region."""
         self.request = request
+        self.is_own_copy = request.match is not None
+        """Whether the page has been read without a quorum so far."""
         start, end = request.span.start, request.stop or request.span.end
         self._first, self._last = (end, start) if request.span.is_reverse else (start, end)
         self.place = self._first
@@ -464,7 +470,10 @@ class ScanPage:
         resume.
         """
         place = self.request.stop if self.place == self._last else self.place
-        return ListResult(self.request.id, tuple(self.listed), self.count, place, is_throttled)
+        return ListResult(
+            self.request.id, tuple(self.listed), self.count, place, is_throttled,
+            is_own_copy=self.is_own_copy,
+        )  # fmt: skip
 
     @property
     def _capacity(self) -> int:

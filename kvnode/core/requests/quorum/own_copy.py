@@ -1,0 +1,133 @@
+"""Decides when this node's copy of a key is what a command's quorum read would return.
+
+A command takes its latches at a majority of each key's replicas. A peer sends with its grant the
+leaf of its hash tree that covers the key. If that leaf equals this node's, the two replicas hold
+the same records, and the command can read them here without a message.
+
+Invariants:
+- A replica offers a leaf only if a quorum read would count its response, its tree is valid, and
+  the key's records are durable.
+- A record is read here only if it has not changed since the latch was requested. That includes a
+  write which this node has coordinated without storing it.
+- The two replicas meet all quorums of the read.
+
+See docs/internals/redis.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from kvnode.core.base.leaf_match import PREFIX_BYTES, PREFIX_SHIFT, ChangeLog, LeafMatch
+from kvnode.core.keys import Partition, StorageKey
+from kvnode.core.replica.replica import Replica
+from kvnode.core.requests.quorum.direct import DirectReader
+from kvnode.core.ring.quorums import Quorum, are_met
+from kvnode.core.ring.topology import Keyspace
+
+_N_BITS = 16
+_FIRST, _BEHIND = bytes(4), b"\xff" * 5
+"""Appended to a prefix, these give the bounds of its storage keys."""
+
+
+class OwnCopy:
+    """Compares this node's records with a peer's, and follows their changes as a RecordObserver."""
+
+    key_mark = b""
+
+    def __init__(self, replica: Replica, direct: DirectReader) -> None:
+        self._replica, self._direct = replica, direct
+        self._logs: dict[bytes, ChangeLog] = {}
+        replica.observers.append(self)
+
+    # ---- comparing -------------------------------------------------------------------------
+
+    def durable_leaves(self, keyspace: str, prefixes: Collection[int]) -> dict[int, int]:
+        """Return the leaves that this replica sends with its grants, by prefix."""
+        unsynced = self._replica.unsynced_prefixes(PREFIX_BYTES)
+        durable = [each for each in prefixes if each.to_bytes(PREFIX_BYTES) not in unsynced]
+        return {each: leaf for each in durable if (leaf := self._leaf(keyspace, each))}
+
+    def is_equal(self, keyspace: str, prefix: int, leaf: int | None) -> bool:
+        """Return whether a peer's leaf, if it has sent one, is the same as this replica's."""
+        return bool(leaf) and leaf == self._leaf(keyspace, prefix)
+
+    def _leaf(self, name: str, prefix: int) -> int:
+        """Return the leaf for a prefix, or 0 if this replica's records must not count.
+
+        The epoch and n are mixed in, so that only the leaves of corresponding trees are equal.
+        """
+        topology, head = self._replica.topology, prefix.to_bytes(PREFIX_BYTES)
+        keyspace, epoch = topology.keyspace(name), topology.epoch
+        if keyspace is None or not self._counts(head + _FIRST, head + _BEHIND, keyspace, epoch):
+            return 0
+        leaf = self._replica.trees.leaf_at(prefix << PREFIX_SHIFT, keyspace.copies)
+        return 0 if leaf is None else leaf ^ (epoch << _N_BITS | keyspace.copies)
+
+    def _counts(self, start: bytes, end: bytes, keyspace: Keyspace, epoch: int) -> bool:
+        """Return whether a quorum read would count this replica's records in a range."""
+        replica, first = self._replica, StorageKey(start)
+        if replica.unchecked and replica.trees.partition_of(first) in replica.unchecked:
+            return False
+        return self._direct.is_authoritative(first, keyspace, epoch, end)
+
+    # ---- reading ---------------------------------------------------------------------------
+
+    def serves(
+        self,
+        match: LeafMatch,
+        start: bytes,
+        end: bytes,
+        keyspace: Keyspace,
+        quorums: Iterable[Quorum],
+    ) -> bool:
+        """Return whether the local records in [start, end) can stand for these quorums."""
+        return (
+            not match.log.has_changed(match.since, start, end)
+            and are_met(quorums, (self._replica.number, match.peer))
+            and self._counts(start, end, keyspace, match.epoch)
+        )
+
+    # ---- following changes -----------------------------------------------------------------
+
+    def watch(self, prefix: int, peer: int) -> LeafMatch:
+        """Begin to follow a prefix. Return the match that holds if a peer's leaf is equal."""
+        if (log := self._logs.get(name := prefix.to_bytes(PREFIX_BYTES))) is None:
+            log = self._logs[name] = ChangeLog()
+        log.watchers += 1
+        return LeafMatch(peer, self._replica.topology.epoch, log, log.position)
+
+    def unwatch(self, prefix: int) -> None:
+        """End a `watch`."""
+        log = self._logs[name := prefix.to_bytes(PREFIX_BYTES)]
+        log.watchers -= 1
+        if not log.watchers:
+            self._logs.pop(name).add_all()
+
+    def on_written(self, key: bytes) -> None:
+        """Note that a record may have changed, here or at other replicas."""
+        if self._logs and (log := self._logs.get(key[:PREFIX_BYTES])) is not None:
+            log.add(key)
+
+    def on_commit(self, key: StorageKey, old: bytes | None, new: bytes | None) -> None:
+        """Note that a local record has changed."""
+        if self._logs:
+            self.on_written(key)
+
+    def on_discarded(self, key: StorageKey) -> None:
+        """Note that a local record has been removed."""
+        self.on_written(key)
+
+    def on_cleared(self, partition: Partition) -> None:
+        """Note that a partition's records have been removed."""
+        self.invalidate_all()
+
+    def invalidate(self, token: int) -> None:
+        """End the matches of a key that another node may have changed for this one."""
+        if log := self._logs.get((token >> PREFIX_SHIFT).to_bytes(PREFIX_BYTES)):
+            log.add_all()
+
+    def invalidate_all(self) -> None:
+        """End all matches."""
+        for log in self._logs.values():
+            log.add_all()
