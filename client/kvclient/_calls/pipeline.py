@@ -61,12 +61,20 @@ _NODE_SHARE = 0.9
 _ALLOWANCE_MAX_S = 3.0
 """The limit up to which a call's failed attempts lengthen the allowance of its next one."""
 _SCRIPTS = frozenset(b"EVAL EVAL_RO EVALSHA EVALSHA_RO FCALL FCALL_RO".split())
+_AT_HOME = b"L", b"X"
+"""The initials of the commands that read a list or a stream."""
 
 
 def _first_key(arguments: Sequence[bytes]) -> bytes:
     """Return the argument that routes a command. The keys of a script follow their number."""
     place = 3 if arguments[0].upper() in _SCRIPTS else 1
     return arguments[place] if len(arguments) > place else b""
+
+
+def _suits_any_replica(arguments: Sequence[bytes]) -> bool:
+    """Return whether a command needs neither its key's home nor its Paxos proposer or counter."""
+    name = arguments[0].upper()
+    return not name.startswith(_AT_HOME) if name in READS else is_idempotent(arguments)
 
 
 class Pipeline:
@@ -92,6 +100,7 @@ class Pipeline:
             is_read or (repeat_writes and not is_exact and is_idempotent(each))
             for each, is_read in pairs
         ]
+        self._may_join = all(map(_suits_any_replica, commands))
         self.is_blocking = len(commands) == 1 and may_block(commands[0])
         self.response_timeout_s = math.inf
         """How long a blocking command that cannot be repeated waits for a suspected node."""
@@ -144,11 +153,11 @@ class Pipeline:
         self._began_ms = self._began_ms or now_ms
         if too_late := too_late_to_resolve(now_ms - self._began_ms, clock.max_skew_ms):
             return [too_late for _ in self.is_read]
-        outlast = cluster.commands.outlast
+        keyspace, outlast = self.request.keyspace, cluster.commands.outlast
         while True:
             may_change, rounds = False, rounds + 1
-            for address in cluster.commands.addresses(self.request.keyspace, self._key):
-                self._after = await outlast(self.request.keyspace, self.written_keys, deadline)
+            for address in cluster.commands.addresses(keyspace, self._key, may_join=self._may_join):
+                self._after = await outlast(keyspace, self.written_keys, deadline)
                 if cluster.is_closed:
                     self._best = [errors.Unavailable(WAS_CLOSED) for _ in self.is_read]
                     return self._results(cluster)
@@ -256,7 +265,7 @@ class Pipeline:
                 self._describe(request.attempt, min(self._began, latest))
         self._lacks_call_id = not request.attempt.call_id
         answer = stream.attempt(
-            request, deadline, give_up_s=self._give_up_s(stream),
+            request, deadline, key=self._key, give_up_s=self._give_up_s(stream),
             least_s=self._least_s, is_blocking=self.is_blocking, is_pop=self._is_pop,
             may_write=bool(self.written_keys) or self.is_blocking,
         )  # fmt: skip

@@ -189,7 +189,7 @@ class DirectReads:
         backoff = self._backoffs.get(operation.partition)
         if backoff is not None and backoff.until > now:
             return
-        owners = self._router.first_owners(operation)
+        owners = self._router.replicas(operation.partition, operation.keyspace)
         if (reads := self._router.reads.get(operation.key, 0)) >= HOT_READS:
             owners = in_turn(owners, reads)
         ready = _ready(owners, (lead, *self._router.slow), now)
@@ -431,7 +431,8 @@ class DirectReads:
         """Request the digest from a spare replica instead of a late one. Return whether that was
         possible.
         """
-        replicas, owners = match.replicas, self._router.first_owners(operation)
+        replicas = match.replicas
+        owners = self._router.replicas(operation.partition, operation.keyspace)
         spares = _ready(owners, replicas, now)
         if not spares or len(match.missing) > 1:
             return False

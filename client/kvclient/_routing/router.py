@@ -25,8 +25,9 @@ See DeCandia et al., "Dynamo" (2007), section 4.5 (partition-aware clients).
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence, Set
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set, Sized
 from dataclasses import dataclass, field, replace
+from typing import Protocol, TypeVar
 
 from kvclient._base.key_names import Name
 from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
@@ -163,6 +164,25 @@ _BUSY_OPERATIONS = 64
 """The number of unanswered operations at which a node counts as busy. Messages to a busy node are
 already large, so its operations are not diverted into another replica's pending message.
 """
+
+
+class Sender(Protocol):
+    """A stream to one node, for plain operations or for commands."""
+
+    @property
+    def state(self) -> ConnectionState:
+        """The state of the stream."""
+
+    @property
+    def outbox(self) -> Sized:
+        """The requests for its next message."""
+
+    @property
+    def unanswered(self) -> Sized:
+        """The requests that await their responses."""
+
+
+SenderT = TypeVar("SenderT", bound=Sender)
 
 
 class Router:
@@ -375,7 +395,7 @@ class Router:
             else:
                 reads.clear()
             if not operation.kind.needs_first_replica:
-                return self._prefer_open_frame(owners, operation)  # the common case
+                return self.prefer_open_frame(owners, operation.keyspace)  # the common case
             if not (self.is_multi_region and operation.kind.is_conditional):
                 return owners[0]
         order = self.candidates(operation)
@@ -414,18 +434,16 @@ class Router:
             return order
         return tuple(sorted(order, key=avoided.__contains__))
 
-    def _prefer_open_frame(
-        self, owners: tuple[NodeConnection, ...], operation: Operation
-    ) -> NodeConnection:
+    def prefer_open_frame(self, owners: Sequence[SenderT], keyspace: str) -> SenderT:
         """Choose a coordinator: the first replica, or another replica with a queued message that
-        the operation can join.
+        the request can join.
 
         A busy first replica is always chosen. Its messages are large anyway, and concurrent puts of
         one key then go to one coordinator instead of conflicting on two. As on the server, the
         first n nodes count as the replicas even if they are down.
         """
         if not owners[0].outbox and len(owners[0].unanswered) < _BUSY_OPERATIONS:
-            for connection in owners[1 : self._n_of.get(operation.keyspace, 1)]:
+            for connection in owners[1 : self._n_of.get(keyspace, 1)]:
                 if (
                     connection.outbox
                     and connection.state is _READY
@@ -450,11 +468,11 @@ class Router:
         order = _order(self._walks[partition], self._connections, start=partition)
         return order[: self._n_of.get(operation.keyspace, 1)]
 
-    def first_owners(self, operation: Operation) -> tuple[NodeConnection, ...]:
-        """Return the connections to the replicas of an operation's key in the region in use. This
+    def replicas(self, partition: int, keyspace: str) -> tuple[NodeConnection, ...]:
+        """Return the connections to a partition's replicas in the region in use. This
         is cheaper than `owners`, and does not pad a short replica list with other nodes.
         """
-        return self.owners_of[operation.partition][: self._n_of.get(operation.keyspace, 1)]
+        return self.owners_of[partition][: self._n_of.get(keyspace, 1)]
 
     def generation_of(self, keyspace: str) -> int:
         """Return a keyspace's generation, which changes if it is dropped and recreated; 0 if the

@@ -68,14 +68,25 @@ class CommandAttempts:
         """By stream, keyspace and key, the claims whose confirmation has yet to be sent."""
         self._confirmations: set[asyncio.Task[None]] = set()
 
-    def addresses(self, keyspace: str, key: bytes) -> list[str]:
-        """Return the nodes in a key's order of preference, but those that are failing last."""
+    def addresses(self, keyspace: str, key: bytes, *, may_join: bool = False) -> list[str]:
+        """Return the nodes in a key's order of preference, but those that are failing last.
+
+        With `may_join`, a replica comes first if the request can join a message to it. The requests
+        for a key that is in use stay at its first replica, where they share their work.
+        """
         router = self._cluster.engine.router
+        partition = router.partition(keyspace, key)
         good: list[str] = []
         bad: list[str] = []
-        for node in router.coordinators(router.partition(keyspace, key), keyspace):
+        for node in router.coordinators(partition, keyspace):
             is_bad = node.state >= ConnectionState.DRAINING or node in router.slow
             (bad if is_bad or self.streams.is_failing(node.address) else good).append(node.address)
+        if may_join and key not in self.streams.keys_in_use:
+            replicas = (node.address for node in router.replicas(partition, keyspace))
+            streams = self.streams.existing([each for each in replicas if each in good])
+            if streams and streams[0].address == good[0]:
+                good.remove(chosen := router.prefer_open_frame(streams, keyspace).address)
+                good.insert(0, chosen)
         return good + bad
 
     def address_request(self, request: pb.CommandsRequest) -> None:

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Sized
 from typing import NamedTuple
 
 from kvclient._routing.command_links import CommandLink
@@ -30,6 +31,7 @@ _HEARTBEAT_ID = 0
 class _Call(NamedTuple):
     give_up_s: float
     is_blocking: bool
+    key: bytes
 
 
 class CommandStreams(CallStreams[pb.CommandsResponse]):
@@ -47,6 +49,8 @@ class CommandStreams(CallStreams[pb.CommandsResponse]):
         super().__init__(COMMANDS, tls)
         self.engine, self.on_unwanted = engine, on_unwanted
         self._loop = asyncio.get_running_loop()
+        self.keys_in_use: Counter[bytes] = Counter()
+        """The number of outstanding calls for each key that has any."""
         self._watched: dict[CommandStream, None] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._poll_at = math.inf
@@ -56,6 +60,10 @@ class CommandStreams(CallStreams[pb.CommandsResponse]):
         stream = super().stream_to(address)
         assert isinstance(stream, CommandStream)
         return stream
+
+    def existing(self, addresses: list[str]) -> list[CommandStream]:
+        """Return the latest streams to those of the nodes that have one."""
+        return [x for x in map(self._latest.get, addresses) if isinstance(x, CommandStream)]
 
     def _open(self, address: str, *, is_retry: bool) -> CommandStream:
         return CommandStream(self, address, self._tls, is_retry=is_retry)
@@ -91,7 +99,7 @@ class CommandStream(CallStream[pb.CommandsResponse]):
         self, streams: CommandStreams, address: str, tls: TLS | None, *, is_retry: bool
     ) -> None:
         super().__init__(COMMANDS, address, tls, streams.cluster_id, is_retry=is_retry)
-        self._streams, engine = streams, streams.engine
+        self.address, self._streams, engine = address, streams, streams.engine
         known = (each for each in engine.connections if each.address == address)
         self._node: NodeConnection = next(known, engine.connections[0])
         self.link = CommandLink(
@@ -105,6 +113,21 @@ class CommandStream(CallStream[pb.CommandsResponse]):
         self.arrived_pops = 0
         """The number of pops that have their response, but whose callers have not yet run."""
         self._next_sign: asyncio.Future[Status | None] | None = None
+
+    @property
+    def state(self) -> ConnectionState:
+        """The state of the link, unless the stream takes no calls."""
+        return self.link.state if self.is_usable else ConnectionState.DOWN
+
+    @property
+    def outbox(self) -> Sized:
+        """The requests for the next write."""
+        return self._unsent
+
+    @property
+    def unanswered(self) -> Sized:
+        """The calls that await their responses."""
+        return self._waiting
 
     @property
     def is_failing(self) -> bool:
@@ -136,6 +159,7 @@ class CommandStream(CallStream[pb.CommandsResponse]):
         request: pb.CommandsRequest,
         deadline: float,
         *,
+        key: bytes = b"",
         give_up_s: float = 0,
         least_s: float = 0,
         is_blocking: bool = False,
@@ -147,6 +171,7 @@ class CommandStream(CallStream[pb.CommandsResponse]):
         Args:
             request: The request.
             deadline: A time of the event loop.
+            key: The key by which the call was routed.
             give_up_s: The call fails if a suspected node has sent nothing for this long.
             least_s: The least allowance.
             is_blocking: Whether the call is meant to wait at the node.
@@ -162,7 +187,8 @@ class CommandStream(CallStream[pb.CommandsResponse]):
         answer = self.call(request, deadline)
         if answer.done():
             return answer
-        self._calls[request.id] = _Call(give_up_s, is_blocking)
+        self._calls[request.id] = _Call(give_up_s, is_blocking, key)
+        self._streams.keys_in_use[key] += 1
         link.busy_calls += not is_blocking
         if is_pop:
             self._pops[request.id] = request.keyspace
@@ -189,7 +215,10 @@ class CommandStream(CallStream[pb.CommandsResponse]):
         self._send(_HEARTBEAT_ID, pb.CommandsRequest(until=until).SerializeToString())
 
     def _on_call_ended(self, number: int, timer: asyncio.TimerHandle | None, _: object) -> None:
-        self.link.busy_calls -= not self._calls.pop(number).is_blocking
+        call, in_use = self._calls.pop(number), self._streams.keys_in_use
+        self.link.busy_calls -= not call.is_blocking
+        if others := in_use.pop(call.key) - 1:
+            in_use[call.key] = others
         super()._on_call_ended(number, timer, _)
 
     def _on_message(self, response: pb.CommandsResponse) -> None:

@@ -147,7 +147,7 @@ def _fill_gets(
     columns: kv_pb2.GetResults, gets: Sequence[GetResult], validator: Validator, explain_bytes: int
 ) -> Sequence[bytes]:
     """Fill all columns except the values, and return those, because they may be large."""
-    ids, values, contexts, timestamps, confidences, details, _, digests = zip(*gets, strict=True)
+    ids, values, contexts, timestamps, confidences, details, _, digests, _ = zip(*gets, strict=True)
     columns.id.extend(ids)
     if None in values:
         columns.found.extend([int(value is not None) for value in values])
