@@ -29,6 +29,7 @@ from kvnode.core.constants import (
     PAGE_US,
     SLICE_BYTES,
     SLICE_KEYS,
+    SLICE_STEP,
     SLICES_AT_ONCE,
 )
 from kvnode.core.keys import Partition, StorageKey, partition_bounds, partition_of_key
@@ -123,9 +124,10 @@ class PagePart:
         self.failure: Failure | None = None
         """The error that stopped the scan of this partition's range, if any."""
 
-    def use_only(self, node: NodeNumber) -> None:
-        """Let one replica's response stand for the quorums."""
-        self.quorums, self.owners = (Quorum((node,), 1),), (node,)
+    def take_alone(self, node: NodeNumber, request: SliceRequest, response: SliceResponse) -> None:
+        """Record one replica's response, and let it stand for the quorums."""
+        self.quorums, self.requests[node] = (Quorum((node,), 1),), request
+        self.accept(node, response)
 
     @property
     def is_done(self) -> bool:
@@ -406,6 +408,14 @@ class ScanPage:
             xor=next(iter(part.responses.values())).xor if is_digest_only else 0,
         )
         return slice_request
+
+    def request_for_own_copy(self, part: PagePart) -> SliceRequest:
+        """Create the request for a part that this node reads alone, within one turn."""
+        return SliceRequest(
+            part.id, part.partition, part.span, min(self.keys_each, SLICE_STEP), self.bytes_each,
+            with_records=self.request.what in (ScanDetail.ITEMS, ScanDetail.RECORDS),
+            is_only_replica=True,
+        )  # fmt: skip
 
     def await_latch(self) -> None:
         """Let this step wait for a latch. A new page would lose its place in the latch's queue."""
