@@ -139,13 +139,14 @@ class IncomingLatches:
 
     def fill(self, frame: peer_pb2.PeerFrame) -> None:
         """Move the grants with their leaves, and the refusals, into a frame."""
-        batch, compared = frame.latches, dict[str, dict[int, None]]()
+        batch, leaves = frame.latches, dict[int, int]()
         batch.granted.extend(self._granted)
         for request in map(self._requests.get, self._granted):
             if request is not None and request.keyspace:
-                compared.setdefault(request.keyspace, {}).update(prefixes_of(request))
-        for keyspace, prefixes in compared.items():
-            leaves = self._own_copy.durable_leaves(keyspace, prefixes)
+                for prefix in prefixes_of(request):
+                    if prefix not in leaves:
+                        leaves[prefix] = self._own_copy.leaf(request.keyspace, prefix)
+        if leaves:
             batch.prefixes.extend(leaves)
             batch.leaves.extend(leaves.values())
         if self._refused:

@@ -57,7 +57,7 @@ class Command:
 
     def end(self, reply: Any, now_us: int) -> None:
         """Record the reply."""
-        self.reply, self.ended_us, self.outcome = _as_text(reply), now_us, OK
+        self.reply, self.ended_us, self.outcome = as_text(reply), now_us, OK
         if isinstance(reply, Exception):
             is_open = isinstance(reply, ConnectionLost) or str(reply).startswith("UNCERTAIN")
             self.outcome = UNCERTAIN if is_open else NOT_APPLIED
@@ -188,7 +188,8 @@ def _metadata(key: StorageKey, data: bytes) -> bytes:
     return metadata_of(data)
 
 
-def _as_text(reply: Any) -> Any:
+def as_text(reply: Any) -> Any:
+    """Return a reply with its byte strings decoded."""
     if isinstance(reply, list):
-        return [_as_text(each) for each in reply]
+        return [as_text(each) for each in reply]
     return reply.decode(errors="replace") if isinstance(reply, bytes) else reply

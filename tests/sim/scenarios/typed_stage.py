@@ -49,9 +49,12 @@ class TypedStage(Stage):
     Commands are not isolated by default, so a history can overlap them as a lost latch would.
     """
 
-    def __init__(self, *, nodes: int = 3, isolates: bool = False, **limits: int) -> None:
+    def __init__(
+        self, *, nodes: int = 3, isolates: bool = False, n: int = 3, r: int = 2, w: int = 2,
+        **limits: int,
+    ) -> None:  # fmt: skip
         settings = Limits(**SHORT_LIMITS | {"settle_after_ms": 1_000} | limits)
-        keyspace = Keyspace(name="default", sloppy=True, isolate_commands=isolates)
+        keyspace = Keyspace(name="default", sloppy=True, isolate_commands=isolates, n=n, r=r, w=w)
         super().__init__(Cluster(1, nodes=nodes, keyspace=keyspace, limits=settings), NAME)
         self.world.serve_redis()
         self.workloads = TypedWorkloads(self.world)

@@ -291,7 +291,7 @@ class Coordinator:
         quorums = Quorum(route.owners, route.r), *route.regions
         if not self.own_copy.serves(match, *single(key), request.keyspace, quorums):
             return False
-        if not (may_be_optimistic(request) and replica.has_fetched(key)) or replica.is_dirty(key):
+        if not (may_be_optimistic(request) and replica.has_fetched(key)):
             return False
         own, op_id = replica.number, ops.take_id(is_internal=origin == INTERNAL)
         reply = replica.on_read(ReplicaRead(op_id, key, request.deadline_us, b""), ops.now)

@@ -5,8 +5,8 @@ leaf of its hash tree that covers the key. If that leaf equals this node's, the 
 the same records, and the command can read them here without a message.
 
 Invariants:
-- A replica offers a leaf only if a quorum read would count its response, its tree is valid, and
-  the key's records are durable.
+- A replica's leaf is compared only if a quorum read would count its response, its tree is valid,
+  and the key's records are durable.
 - A record is read here only if it has not changed since the latch was requested. That includes a
   write which this node has coordinated without storing it.
 - The two replicas meet all quorums of the read.
@@ -16,7 +16,7 @@ See docs/internals/redis.md.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 
 from kvnode.core.base.leaf_match import PREFIX_BYTES, PREFIX_SHIFT, ChangeLog, LeafMatch
 from kvnode.core.keys import Partition, StorageKey
@@ -38,31 +38,37 @@ class OwnCopy:
     def __init__(self, replica: Replica, direct: DirectReader) -> None:
         self._replica, self._direct = replica, direct
         self._logs: dict[bytes, ChangeLog] = {}
+        self._unsynced: set[bytes] = set()
+        self._unsynced_turns = 0, 0
+        """The latest turn and the latest durable turn for which `_unsynced` was computed."""
         replica.observers.append(self)
 
     # ---- comparing -------------------------------------------------------------------------
 
-    def durable_leaves(self, keyspace: str, prefixes: Collection[int]) -> dict[int, int]:
-        """Return the leaves that this replica sends with its grants, by prefix."""
-        unsynced = self._replica.unsynced_prefixes(PREFIX_BYTES)
-        durable = [each for each in prefixes if each.to_bytes(PREFIX_BYTES) not in unsynced]
-        return {each: leaf for each in durable if (leaf := self._leaf(keyspace, each))}
-
-    def is_equal(self, keyspace: str, prefix: int, leaf: int | None) -> bool:
-        """Return whether a peer's leaf, if it has sent one, is the same as this replica's."""
-        return bool(leaf) and leaf == self._leaf(keyspace, prefix)
-
-    def _leaf(self, name: str, prefix: int) -> int:
-        """Return the leaf for a prefix, or 0 if this replica's records must not count.
+    def leaf(self, name: str, prefix: int) -> int:
+        """Return the leaf for a prefix in a keyspace, or 0 if its records here must not count.
 
         The epoch and n are mixed in, so that only the leaves of corresponding trees are equal.
         """
         topology, head = self._replica.topology, prefix.to_bytes(PREFIX_BYTES)
         keyspace, epoch = topology.keyspace(name), topology.epoch
-        if keyspace is None or not self._counts(head + _FIRST, head + _BEHIND, keyspace, epoch):
+        if keyspace is None or not self._is_durable(head):
+            return 0
+        if not self._counts(head + _FIRST, head + _BEHIND, keyspace, epoch):
             return 0
         leaf = self._replica.trees.leaf_at(prefix << PREFIX_SHIFT, keyspace.copies)
         return 0 if leaf is None else leaf ^ (epoch << _N_BITS | keyspace.copies)
+
+    def is_equal(self, keyspace: str, prefix: int, leaf: int | None) -> bool:
+        """Return whether a peer's leaf, if it has sent one, is the same as this replica's."""
+        return bool(leaf) and leaf == self.leaf(keyspace, prefix)
+
+    def _is_durable(self, head: bytes) -> bool:
+        """Return whether all records with a prefix are durable. Call this only between turns."""
+        replica = self._replica
+        if (turns := (replica.turn, replica.durable_turn)) != self._unsynced_turns:
+            self._unsynced_turns, self._unsynced = turns, replica.unsynced_prefixes(PREFIX_BYTES)
+        return head not in self._unsynced
 
     def _counts(self, start: bytes, end: bytes, keyspace: Keyspace, epoch: int) -> bool:
         """Return whether a quorum read would count this replica's records in a range."""

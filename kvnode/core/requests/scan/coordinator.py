@@ -337,9 +337,8 @@ class ScanCoordinator:
         if not own_copy.serves(match, span.start, span.end, page.request.keyspace, part.quorums):
             return False
         request = page.request_for_own_copy(part)
-        if (response := self._slices.read_now(request)) is not None:
-            part.take_alone(self._replica.number, request, response)
-        return response is not None
+        part.take_alone(self._replica.number, request, self._slices.read_now(request))
+        return True
 
     def _advance_part(self, page: ScanPage, part: PagePart) -> None:
         """Merge the responses for one partition of a scan once r owners have responded.

@@ -89,14 +89,13 @@ class SliceReader:
         """Whether this turn has read so much that further scans should wait for the next."""
         return self._runner.store.is_turn_full
 
-    def read_now(self, request: SliceRequest) -> SliceResponse | None:
-        """Read one step of a collection. Return None if some of its records are not durable."""
+    def read_now(self, request: SliceRequest) -> SliceResponse:
+        """Read one step of a collection whose records are known to be durable."""
         span = request.span
         pairs, is_last = self._runner.store.scan(
             Family.RECORDS, span.start, span.end, request.limit, is_reverse=span.is_reverse
         )
-        response = slice_of(request, pairs, self._status(request), is_whole=is_last)
-        return None if self._replica.has_dirty(response.keys) else response
+        return slice_of(request, pairs, self._status(request), is_whole=is_last)
 
     def _serve(self, peer: NodeNumber, request: SliceRequest) -> Steps[None]:
         span, was_behind = request.span, self._replica.is_behind

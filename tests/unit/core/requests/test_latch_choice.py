@@ -3,7 +3,7 @@
 from kvnode.core.requests.latches.requester import Latches
 from kvnode.core.requests.latches.table import EXCLUSIVE, LatchTable
 from kvnode.core.ring.features import FeatureLevel
-from tests.unit.core.builders import topology
+from tests.support.core.cluster import Cluster
 
 
 class AllUpgraded:
@@ -12,8 +12,8 @@ class AllUpgraded:
 
 
 def test_slow_peer_gets_no_latch_unless_a_majority_needs_it():
-    cluster = topology(3)
-    latches = Latches(1, lambda: cluster, AllUpgraded())
+    node = Cluster(3, jobs=())[1].node
+    latches = Latches(1, lambda: node.topology, AllUpgraded(), node.coordinator.own_copy)
     for peer in (2, 3):
         latches.on_peer_reachable(peer, LatchTable(), is_suspect=False)
 

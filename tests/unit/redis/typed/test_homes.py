@@ -45,6 +45,7 @@ class Cluster:
         node = SimpleNamespace(
             number=number, topology=ring, coordinator=coordinator, peer_levels=PeerLevels(number),
             replica=SimpleNamespace(space=SimpleNamespace(is_scarce=self.scarce.__contains__)),
+            latches=SimpleNamespace(own_copy=SimpleNamespace(invalidate=lambda _: None)),
         )  # fmt: skip
         return SimpleNamespace(
             node=node, cluster=self, neighbours=self, limits=Limits(), served_calls=Load(),
