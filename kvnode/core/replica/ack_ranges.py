@@ -2,7 +2,8 @@
 
 A coordinator gives the writes of a batch consecutive ids, so one reply can acknowledge them all. A
 range contains only ordinary puts: writes that leave the key with the coordinator's single version.
-That includes the states that increments produce.
+That includes the states that increments produce. It excludes touches, because a replica cannot
+distinguish one from a read repair or a job's repair, whose sender expects a reply of its own.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ def apply_ordinary_puts(
     # whether the replica is unproven for its keys].
     ranges: list[list[int]] = []
     for write in event.writes:
-        is_due = write.id and not write.fallback_for and now <= write.deadline_us
+        is_due = write.id and not (write.kind or write.fallback_for) and now <= write.deadline_us
         is_unproven = replica.proofs.is_missed and replica.may_lack_writes(write.key)
         if not (is_due and replica.accept_without_decoding(write)):
             yield write

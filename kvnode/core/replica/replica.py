@@ -89,7 +89,8 @@ from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
 
 _NOTHING = Encoded(b"")
-_DONE, _WRITE = Status.DONE, WriteKind.WRITE  # Looked up once: access to enum members is slow.
+# Looked up once, because access to enum members is slow.
+_DONE, _WRITE, _REPAIR = Status.DONE, WriteKind.WRITE, WriteKind.REPAIR
 _accept_encoded = compiled("accept_write")
 _accept_count = compiled("accept_count")
 
@@ -376,6 +377,7 @@ class Replica(RecordStore):
             return self._store_own(write, change, now, was_open=is_open(mine))
         if change.record is not mine:
             self._repair_own(write, change.record, now)
+            self._issuer.spend(self._partition(key), change.version.dot)
         else:
             self.journal_unchanged(key, mine)
         return AppliedWrite.of(change, Encoded(self.held(key) or b""))
@@ -676,8 +678,8 @@ class Replica(RecordStore):
         """Compute and cache the result of applying a peer's write to the record `stored`, or else
         decode both records, so that the main loop need not. Any thread may call this.
         """
-        arguments = (stored, write.record, self.number, CONTEXT_ENTRIES_MAX)
-        is_direct = not (write.kind or write.version or write.fallback_for)
+        arguments = (stored, write.record, None if write.kind else self.number, CONTEXT_ENTRIES_MAX)
+        is_direct = write.kind in (_WRITE, _REPAIR) and not (write.version or write.fallback_for)
         if is_direct and self.precomputed.work(_accept_encoded, write.key, *arguments):
             return
         with suppress(DamagedRecord):  # The main loop will detect and report the damage.
@@ -699,12 +701,19 @@ class Replica(RecordStore):
         """Store a peer's write on the fast path, if the write supersedes the whole local record.
 
         The result equals that of `_merge`. For any other write, nothing is changed and the result
-        is False. `kind` is WRITE, or PROPOSAL if the caller checks and promises the ballot.
+        is False. `kind` is WRITE, or PROPOSAL if the caller checks and promises the ballot. A
+        repair qualifies too if it renews the stored version, as a touch does.
         """
         key = request.key
-        if request.kind != kind or request.version or not self._may_skip_decoding(key):
+        voter: int | None = self.number
+        if request.kind != kind:
+            # The trace of a purged tombstone can supersede the version of a repair.
+            if request.kind != _REPAIR or self.reaped(key) is not None:
+                return False
+            voter = None
+        if request.version or not self._may_skip_decoding(key):
             return False
-        arguments = (key, self._records[key], request.record, self.number, CONTEXT_ENTRIES_MAX)
+        arguments = (key, self._records[key], request.record, voter, CONTEXT_ENTRIES_MAX)
         change: EncodedChange | None = (
             self.precomputed.call(_accept_encoded, *arguments)
             if self.precomputed.done

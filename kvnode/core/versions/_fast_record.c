@@ -24,6 +24,7 @@ static PyObject *none(void) { Py_IncRef(Py_None); return Py_None; }
 
 enum { HEAD = 6, META = 64, CHECKSUMMED = 56, VOTE_HEAD = 10, VOTE = 5, ENTRIES = 512, VOTES = 1024 };
 enum { TOMBSTONE = 1, EXPLICIT = 2 };  /* the flags of a version */
+enum { ID = 16, TOUCH_TAG = 3 };
 static const uint32_t SEED = 0x6B766E6F, TREE_SEED = 0x74726565, DIGEST_SEED = 0x64696765;
 
 /* ---- MurmurHash3_x64_128 (incremental), truncated to its first 64 bits ---- */
@@ -203,6 +204,7 @@ static int needs_no_cleanup(Bytes state, size_t kept) {
 
 /* ---- a write from its coordinator ---- */
 
+static const uint8_t *id_of(const Single *single) { return single->all.at + single->end - META + 24; }
 static int is_permanent(const Single *single) { return !single->expires && !(single->flags & TOMBSTONE); }
 
 /* Return a context's counter for an actor. `near` is the index at which the actor is expected. */
@@ -233,14 +235,39 @@ static int has_seen(const Single *sent, const Single *held) {
     return 1;
 }
 
+static Bytes votes_of(const Single *single) {
+    return (Bytes){single->all.at + single->end + VOTE_HEAD, VOTE * single->votes};
+}
+
+/* Write the union of two lists of votes. Return its length, or -1 if a list is out of order. */
+static int merge_votes(Bytes left, Bytes right, uint8_t *out) {
+    int count = 0;
+    for (size_t l = 0, r = 0; l < left.size || r < right.size; count++, out += VOTE) {
+        uint64_t one = l < left.size ? half_word(left.at + l) : UINT64_MAX;
+        uint64_t other = r < right.size ? half_word(right.at + r) : UINT64_MAX;
+        if (count == VOTES) return -1;
+        memcpy(out, one <= other ? left.at + l : right.at + r, VOTE);
+        if (count && half_word(out) <= half_word(out - VOTE)) return -1;
+        l += VOTE * (one <= other); r += VOTE * (other <= one);
+    }
+    return count;
+}
+
+/* Whether a version is a touched copy of another one's write (kvnode.core.versions.touch_note). */
+static int renews(const Single *sent, const Single *held) {
+    return sent->extra && sent->all.at[sent->payload] == TOUCH_TAG && !memcmp(id_of(sent), id_of(held), ID);
+}
+
 /* Apply a write if both records have this type. `kept` concerns only counters. */
 static PyObject *accept_typed(PyObject *const *args, uint8_t type, size_t kept) {
     Bytes key, stored_bytes, sent_bytes;
     Single held, sent;
     if (!bytes_of(args[0], &key) || !bytes_of(args[2], &sent_bytes)) return NULL;
-    uint32_t voter = (uint32_t)PyLong_AsUnsignedLong(args[3]);
+    int is_repair = args[3] == Py_None;
+    uint64_t vote = is_repair ? 0 : (uint32_t)PyLong_AsUnsignedLong(args[3]);  /* The index is 0. */
     size_t limit = PyLong_AsSize_t(args[4]);
     if (PyErr_Occurred()) return NULL;
+    if (is_repair && (type || args[1] == Py_None)) return none();
     if (!parse_single(key, sent_bytes, limit, &sent) || sent.type != type) return none();
     if (type && !is_counter(&sent)) return none();
     uint64_t before = 0;
@@ -248,32 +275,25 @@ static PyObject *accept_typed(PyObject *const *args, uint8_t type, size_t kept) 
     if (args[1] != Py_None) {
         if (!bytes_of(args[1], &stored_bytes)) return NULL;
         if (!parse_single(key, stored_bytes, limit, &held) || !has_seen(&sent, &held)) return none();
-        if (held.type != type) return none();
+        if (held.type != type || (is_repair && !renews(&sent, &held))) return none();
         if (type && !(is_counter(&held) && has_grown(value_of(&sent), value_of(&held)))) return none();
         Bytes parts[] = {{held.all.at, held.end}, key};
         before = hash_of(TREE_SEED, parts, 2);
         permanent = permanent && is_permanent(&held);
     }
-    const uint8_t *votes = sent.all.at + sent.end + VOTE_HEAD;
-    size_t place = 0;
-    int is_insertable = sent.votes < VOTES;
-    for (uint32_t at = 0, each, last = 0; is_insertable && at < sent.votes; at++, last = each) {
-        memcpy(&each, votes + VOTE * at, 4);
-        is_insertable = each != voter && each >= last;
-        place += each < voter;
-    }
-    if (!is_insertable) return none();
-    PyObject *result = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(sent.all.size + VOTE));
+    uint8_t votes[VOTE * VOTES];
+    Bytes added = is_repair ? votes_of(&held) : (Bytes){(const uint8_t *)&vote, VOTE};
+    int many = merge_votes(votes_of(&sent), added, votes);
+    if (many < 0) return none();
+    size_t payload = sent.end + VOTE_HEAD + (size_t)VOTE * many, rest = sent.all.size - sent.payload;
+    PyObject *result = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(payload + rest));
     if (!result) return NULL;
-    uint8_t *to = (uint8_t *)PyBytes_AsString(result), *new_votes = to + sent.end + VOTE_HEAD;
-    uint16_t many = (uint16_t)(sent.votes + 1);
-    memcpy(to, sent.all.at, sent.end);
-    memcpy(new_votes, votes, VOTE * place);
-    memcpy(new_votes + VOTE * place, &voter, 4); new_votes[VOTE * place + 4] = 0;
-    PyThreadState *own = release_gil(sent.all.size);
-    memcpy(new_votes + VOTE * (place + 1), votes + VOTE * place, sent.all.size - sent.end - VOTE_HEAD - VOTE * place);
+    uint8_t *to = (uint8_t *)PyBytes_AsString(result);
+    memcpy(to, sent.all.at, sent.end); memcpy(to + sent.end + VOTE_HEAD, votes, (size_t)VOTE * many);
+    PyThreadState *own = release_gil(rest);
+    memcpy(to + payload, sent.all.at + sent.payload, rest);
     acquire_gil(own);
-    Bytes head[] = {key, {to, sent.end}, {new_votes, (size_t)VOTE * many}};
+    Bytes head[] = {key, {to, sent.end}, {votes, (size_t)VOTE * many}};
     uint64_t sum = hash_of(SEED, head, 3);
     memcpy(to + sent.end, &sum, 8); memcpy(to + sent.end + 8, &many, 2);
     Bytes metadata[] = {{to, sent.end}, key};
@@ -296,7 +316,7 @@ static PyObject *accept_count(PyObject *module, PyObject *const *args, Py_ssize_
 
 /* ---- a client's write ---- */
 
-enum { ID = 16, CLIENT = 8, KEPT = 4, LISTED_MAX = 2 * KEPT, TAG = 2, LIST_BYTES = 2 + ID * LISTED_MAX };
+enum { CLIENT = 8, KEPT = 4, LISTED_MAX = 2 * KEPT, TAG = 2, LIST_BYTES = 2 + ID * LISTED_MAX };
 typedef struct { uint64_t actor, counter; } Entry;
 typedef struct { const uint8_t *ids[LISTED_MAX + 1]; size_t count; } WriteIds;
 
@@ -313,7 +333,7 @@ static void add_write_id(WriteIds *list, const uint8_t *id, size_t prefix) {
 /* Encode the writes that a put replaces, as kvnode.core.versions.duplicates.encode_replaced does.
    Return the length, or -1 if the put is a retry or the stored extension has another format. */
 static int encode_replaced(const uint8_t *id, int is_explicit, const Single *old, uint8_t *out) {
-    const uint8_t *old_id = old->all.at + old->end - META + 24, *listed = old->all.at + old->payload;
+    const uint8_t *old_id = id_of(old), *listed = old->all.at + old->payload;
     size_t total = old->extra / ID, count = 0;
     if (old->extra && (old->extra % ID != 2 || listed[0] != TAG || listed[1] > total)) return -1;
     if (total > LISTED_MAX || !memcmp(id, old_id, ID)) return -1;

@@ -31,9 +31,13 @@ def open_context(
     """Return the version vector of a signed context, or None if its signature is wrong."""
 
 def accept_write(
-    key: bytes, stored: bytes | None, sent: bytes, voter: int, limit: int, /
+    key: bytes, stored: bytes | None, sent: bytes, voter: int | None, limit: int, /
 ) -> _Change | None:
-    """Return a replica's new record, if the record `sent` supersedes the whole stored record."""
+    """Return a replica's new record, if the record `sent` supersedes the whole stored record.
+
+    Without a `voter`, `sent` is a repair. Its version must then be a touched copy of the stored
+    one, whose votes it inherits.
+    """
 
 def apply_put(
     key: bytes,
