@@ -72,7 +72,7 @@ from kvproto.policy.stragglers import CONCLUSIVE
 from kvproto.text.formatting import listed
 
 _Optimistic = TypeVar("_Optimistic", bound=OptimisticRead)
-_GENERAL_READS = (ReadOp, StrictRead)
+_READS, _GENERAL_READS = (OptimisticRead, ReadOp), (ReadOp, StrictRead)
 
 
 class Coordinator:
@@ -227,9 +227,9 @@ class Coordinator:
         op = self._ops.table.get(reply.id)
         if op is None:
             return self.conditional.queues.key_awaiting(reply.id, Phase.PREPARE)
-        if type(op) is not ReadOp or op.then is None or self._replica.number not in op.holders:
+        if not isinstance(op, _READS) or op.then is None:
             return None
-        return op.request.key
+        return op.request.key if self._replica.number in op.holders else None
 
     # ---- turns ---------------------------------------------------------------------------
 
@@ -370,8 +370,8 @@ class Coordinator:
         if is_calm and strict and put_first(reachable, further, request.r):
             first = self._start_optimistic(OptimisticStrictRead, origin, request, owners, reachable)
             first.get, first.quorums = strict, further
-        elif is_calm and not strict and then is None and may_be_optimistic(request):
-            self._start_optimistic(OptimisticRead, origin, request, owners, reachable)
+        elif is_calm and not (strict or remote) and may_be_optimistic(request, then):
+            self._start_optimistic(OptimisticRead, origin, request, owners, reachable).then = then
         else:
             op_id = ops.take_id(is_internal=origin == INTERNAL)
             op = (StrictRead if strict else ReadOp)(
@@ -520,6 +520,11 @@ class Coordinator:
             return False
         if len(op.replies) + 1 < op.request.r:
             op.replies[node] = reply, ops.now
+        elif op.then is not None:
+            if (record := op.agreed_record(reply)) is None or len(record.versions) > 1:
+                return False
+            del ops.table[op.id]
+            op.then(record, True)
         elif (
             result := op.result(reply, self._cluster_key, op.request.at_ms or ops.wall_ms)
         ) is not None:

@@ -1,8 +1,8 @@
 """The initial state of a quorum read, which is also its only state if nothing unusual happens.
 
 Nearly every read asks r healthy replicas, and they all return the same single version. Such a read
-has nothing to merge, decide or repair, so it needs neither a `ReadOp` nor a decoded record. At the
-first other event, the coordinator turns it into the `ReadOp` that it stands for.
+has nothing to merge, decide or repair, so it needs no `ReadOp`, and a client's value needs no
+decoding. At the first other event, the coordinator turns it into the `ReadOp` that it stands for.
 
 Invariant: the messages, the timers and the result are those that a `ReadOp` would have produced.
 """
@@ -21,10 +21,10 @@ from kvnode.core.messages.events import (
     ReplicaReadReply,
     Status,
 )
-from kvnode.core.requests.quorum.read import ReadOp
+from kvnode.core.requests.quorum.read import ReadOp, Then
 from kvnode.core.settings import Limits
 from kvnode.core.versions.context import sign_vector
-from kvnode.core.versions.dvvset import NOTHING_SEEN
+from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Record, covers_all
 from kvnode.core.versions.record import DamagedRecord, decode, metadata_of, visible_value
 from kvnode.core.versions.resolve import Confidence
 from kvnode.core.versions.types.counter import COUNTER
@@ -32,9 +32,13 @@ from kvnode.core.versions.types.counter import COUNTER
 _DONE, _AGREED = Status.DONE, Confidence.AGREED  # Access to enum members is slow.
 
 
-def may_be_optimistic(request: ClientGet) -> bool:
-    """Return whether a read wants only the value, without an explanation or a session's checks."""
-    return request.seen is NOTHING_SEEN and not request.watermark and not request.explain
+def may_be_optimistic(request: ClientGet, then: Then | None = None) -> bool:
+    """Return whether a read needs neither an explanation nor a session's checks.
+
+    A read with a callback decodes the record anyway, so it can check the session's context.
+    """
+    checks_session = request.watermark or (then is None and request.seen is not NOTHING_SEEN)
+    return not checks_session and not request.explain
 
 
 class OptimisticRead:
@@ -45,7 +49,7 @@ class OptimisticRead:
 
     __slots__ = (
         "contacted", "epoch", "hedge_at_us", "holders", "id", "origin", "reachable", "replies",
-        "request", "started_us",
+        "request", "started_us", "then",
     )  # fmt: skip
 
     needs_payloads = False
@@ -67,6 +71,7 @@ class OptimisticRead:
         self.started_us, self.hedge_at_us = started_us, hedge_at_us
         self.replies: dict[NodeNumber, tuple[ReplicaReadReply, Instant]] = {}
         """The responses so far, each with its time of arrival."""
+        self.then: Then | None = None
 
     def expects(self, node: NodeNumber, reply: ReplicaReadReply) -> bool:
         """Return whether a response is one that the read has been waiting for, and counts."""
@@ -84,7 +89,7 @@ class OptimisticRead:
         if not records[0] or self.request.with_versions:
             return None
         if (visible := visible_value(key, records[0])) is None:
-            return self._header_result(records, wall_ms) if self.request.with_header else None
+            return self._header_result(last, wall_ms) if self.request.with_header else None
         for record in records:
             if record != records[0] and not record.startswith(metadata_of(records[0])):
                 return None
@@ -93,16 +98,23 @@ class OptimisticRead:
         context = sign_vector(cluster_key, key, vector)
         return GetResult(request_id, shown, context, stamp, _AGREED, None, expires_ms)
 
-    def _header_result(self, records: Sequence[bytes], wall_ms: int) -> GetResult | None:
-        """Return the result if all replicas hold the same typed key, and otherwise None."""
+    def agreed_record(self, last: ReplicaReadReply) -> Record | None:
+        """Return the record if all responses have the same one and it covers the session."""
+        first, *others = *(reply.record for reply, _ in self.replies.values()), last.record
         try:
-            versions = decode(self.request.key, records[0]).versions
+            record = decode(self.request.key, first) if first else EMPTY
         except DamagedRecord:
             return None
-        metadata = metadata_of(records[0])
-        if not versions or not all(record.startswith(metadata) for record in records):
+        for other in others:
+            if other != first and not (first and other.startswith(metadata_of(first))):
+                return None
+        return record if covers_all(record.context, self.request.seen) else None
+
+    def _header_result(self, last: ReplicaReadReply, wall_ms: int) -> GetResult | None:
+        """Return the result if all replicas hold the same typed key, and otherwise None."""
+        if (record := self.agreed_record(last)) is None or not record.versions:
             return None
-        state = COUNTER.state_of(versions)
+        state = COUNTER.state_of(record.versions)
         if (header := state.ruling_header()) is None:
             return None
         detail = Detail((), (), "", (), (), False, False, header=header)
@@ -118,6 +130,7 @@ class OptimisticRead:
             reachable=self.reachable, started_us=self.started_us, limits=limits, own=own,
             epoch=self.epoch,
         )  # fmt: skip
+        op.then = self.then
         op.resume(self.contacted, self.hedge_at_us)
         for node, (reply, at_us) in self.replies.items():
             op.replies.add(node, reply, at_us - self.started_us)

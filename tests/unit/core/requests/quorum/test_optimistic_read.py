@@ -85,7 +85,7 @@ def test_result_and_messages_are_those_of_a_general_read(monkeypatch, prepare, r
         for loses_peer in (True, False)
     ]
     optimistic = [read(prepare, **case) for case in cases]
-    monkeypatch.setattr(coordinator, "may_be_optimistic", lambda _: False)
+    monkeypatch.setattr(coordinator, "may_be_optimistic", lambda *_: False)
     assert optimistic == [read(prepare, **case) for case in cases]
     assert any(result is not None for result, _ in optimistic)
 
