@@ -122,7 +122,7 @@ class AppliedWrite(NamedTuple):
         if self.change is not None:
             return self.change
         record = decode(key, self.encoded, is_verified=True)
-        return Change(record, record.versions[0])
+        return Change(record, record.versions[0], self.kind)
 
 
 class Replica(RecordStore):
@@ -345,7 +345,10 @@ class Replica(RecordStore):
         if now < write.deadline_us and not may_miss_counter and self._may_skip_decoding(key):
             partition = self._partition(key)
             apply, dot, number = operation.apply_encoded, self._issuer.next(partition), b""
-            if type(operation) is Increment:
+            kind = _WRITE
+            if type(operation) is Touch:
+                encoded, kind = self._renew_encoded(write, operation, dot, now_ms), _REPAIR
+            elif type(operation) is Increment:
                 encoded, number = operation.add_encoded(
                     write, self._records[key], dot, self.number, now_ms
                 )
@@ -357,7 +360,7 @@ class Replica(RecordStore):
                 self.node_clock.add(partition, dot)
                 self._issuer.spend(partition, dot)
                 self._commit_encoded(key, encoded)
-                return AppliedWrite(encoded[0], _WRITE, 0, None, number)
+                return AppliedWrite(encoded[0], kind, 0, None, number)
         mine = self.peek(key)
         if (change := operation.earlier_attempt(write, mine)) is None:
             is_doubtful = type(operation) is Increment and self._may_be_superseded(key, mine)
@@ -377,6 +380,7 @@ class Replica(RecordStore):
             return self._store_own(write, change, now, was_open=is_open(mine))
         if change.record is not mine:
             self._repair_own(write, change.record, now)
+            # The fast path of a repair does not expect a dot of this node.
             self._issuer.spend(self._partition(key), change.version.dot)
         else:
             self.journal_unchanged(key, mine)
@@ -696,6 +700,18 @@ class Replica(RecordStore):
         if self.unchecked and self._is_unchecked(key):
             return False
         return not (self._dropped and self.is_dropped(key))
+
+    def _renew_encoded(
+        self, write: ClientWrite, touch: Touch, dot: Dot, now_ms: int
+    ) -> EncodedChange | None:
+        """Apply a touch on the fast path, if its read has found no version that is new here."""
+        key, stored = write.key, self._records[write.key]
+        if write.remote is None or not stored or self.reaped(key) is not None:
+            return None
+        read, partition = write.remote.record, self._partition(key)
+        if len(read.versions) != 1 or not self.node_clock.has_seen(partition, read.versions[0].dot):
+            return None
+        return touch.renew_encoded(write, stored, read, dot, now_ms)
 
     def accept_without_decoding(self, request: ReplicaWrite, kind: WriteKind = _WRITE) -> bool:
         """Store a peer's write on the fast path, if the write supersedes the whole local record.

@@ -24,7 +24,7 @@ static PyObject *none(void) { Py_IncRef(Py_None); return Py_None; }
 
 enum { HEAD = 6, META = 64, CHECKSUMMED = 56, VOTE_HEAD = 10, VOTE = 5, ENTRIES = 512, VOTES = 1024 };
 enum { TOMBSTONE = 1, EXPLICIT = 2 };  /* the flags of a version */
-enum { ID = 16, TOUCH_TAG = 3 };
+enum { ID = 16, TOUCH_TAG = 3, TOUCH_NOTE = 25 };
 static const uint32_t SEED = 0x6B766E6F, TREE_SEED = 0x74726565, DIGEST_SEED = 0x64696765;
 
 /* ---- MurmurHash3_x64_128 (incremental), truncated to its first 64 bits ---- */
@@ -235,6 +235,9 @@ static int has_seen(const Single *sent, const Single *held) {
     return 1;
 }
 
+/* Return a node's vote for a record's only version. The index 0 is the fifth byte of `voter`. */
+static Bytes vote_of(const uint64_t *voter) { return (Bytes){(const uint8_t *)voter, VOTE}; }
+
 static Bytes votes_of(const Single *single) {
     return (Bytes){single->all.at + single->end + VOTE_HEAD, VOTE * single->votes};
 }
@@ -253,9 +256,13 @@ static int merge_votes(Bytes left, Bytes right, uint8_t *out) {
     return count;
 }
 
+static int is_touched(const Single *single) {
+    return single->extra >= TOUCH_NOTE && single->all.at[single->payload] == TOUCH_TAG;
+}
+
 /* Whether a version is a touched copy of another one's write (kvnode.core.versions.touch_note). */
-static int renews(const Single *sent, const Single *held) {
-    return sent->extra && sent->all.at[sent->payload] == TOUCH_TAG && !memcmp(id_of(sent), id_of(held), ID);
+static int renews(const Single *copy, const Single *old) {
+    return is_touched(copy) && copy->timestamp == old->timestamp && !memcmp(id_of(copy), id_of(old), ID);
 }
 
 /* Apply a write if both records have this type. `kept` concerns only counters. */
@@ -264,7 +271,7 @@ static PyObject *accept_typed(PyObject *const *args, uint8_t type, size_t kept) 
     Single held, sent;
     if (!bytes_of(args[0], &key) || !bytes_of(args[2], &sent_bytes)) return NULL;
     int is_repair = args[3] == Py_None;
-    uint64_t vote = is_repair ? 0 : (uint32_t)PyLong_AsUnsignedLong(args[3]);  /* The index is 0. */
+    uint64_t voter = is_repair ? 0 : (uint32_t)PyLong_AsUnsignedLong(args[3]);
     size_t limit = PyLong_AsSize_t(args[4]);
     if (PyErr_Occurred()) return NULL;
     if (is_repair && (type || args[1] == Py_None)) return none();
@@ -282,7 +289,7 @@ static PyObject *accept_typed(PyObject *const *args, uint8_t type, size_t kept) 
         permanent = permanent && is_permanent(&held);
     }
     uint8_t votes[VOTE * VOTES];
-    Bytes added = is_repair ? votes_of(&held) : (Bytes){(const uint8_t *)&vote, VOTE};
+    Bytes added = is_repair ? votes_of(&held) : vote_of(&voter);
     int many = merge_votes(votes_of(&sent), added, votes);
     if (many < 0) return none();
     size_t payload = sent.end + VOTE_HEAD + (size_t)VOTE * many, rest = sent.all.size - sent.payload;
@@ -377,17 +384,17 @@ typedef struct {
     Bytes extension, value;
 } NewVersion;
 
-/* Encode a record with one version and its coordinator's vote, and return it as an EncodedChange. */
+/* Encode a record with one version and these votes, and return it as an EncodedChange. */
 static PyObject *encode_change(Bytes key, const Entry *vector, size_t entries, const NewVersion *made,
-                               uint32_t voter, uint64_t before, int permanent) {
+                               Bytes votes, uint64_t before, int permanent) {
     uint64_t actor = made->actor, counter = made->counter, timestamp = made->timestamp;
     size_t extra = made->extension.size;
     Bytes value = made->value;
-    size_t at = HEAD + 16 * entries, end = at + META, payload = end + VOTE_HEAD + VOTE;
+    size_t at = HEAD + 16 * entries, end = at + META, payload = end + VOTE_HEAD + votes.size;
     PyObject *result = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(payload + extra + value.size));
     if (!result) return NULL;
     uint8_t *to = (uint8_t *)PyBytes_AsString(result);
-    uint32_t length = (uint32_t)value.size; uint16_t more = (uint16_t)extra, one = 1;
+    uint32_t length = (uint32_t)value.size; uint16_t more = (uint16_t)extra, many = (uint16_t)(votes.size / VOTE);
     const uint8_t head[HEAD] = {1, 1, (uint8_t)entries, (uint8_t)(entries >> 8), 0, 0};
     memcpy(to, head, HEAD); memcpy(to + HEAD, vector, 16 * entries);
     memcpy(to + at, &actor, 8); memcpy(to + at + 8, &counter, 8); memcpy(to + at + 16, &timestamp, 8);
@@ -399,10 +406,10 @@ static PyObject *encode_change(Bytes key, const Entry *vector, size_t entries, c
     uint64_t sum = hash_of(SEED, version, 3);
     acquire_gil(own);
     memcpy(to + at + CHECKSUMMED, &sum, 8);
-    memcpy(to + end + VOTE_HEAD, &voter, 4); to[end + VOTE_HEAD + 4] = 0;
-    Bytes voted[] = {key, {to, end}, {to + end + VOTE_HEAD, VOTE}};
+    memcpy(to + end + VOTE_HEAD, votes.at, votes.size);
+    Bytes voted[] = {key, {to, end}, votes};
     sum = hash_of(SEED, voted, 3);
-    memcpy(to + end, &sum, 8); memcpy(to + end + 8, &one, 2);
+    memcpy(to + end, &sum, 8); memcpy(to + end + 8, &many, 2);
     Bytes metadata[] = {{to, end}, key};
     return Py_BuildValue("(NKKKKKi)", result, actor, counter, timestamp, before, hash_of(TREE_SEED, metadata, 2), permanent);
 }
@@ -416,7 +423,7 @@ static PyObject *apply_put(PyObject *module, PyObject *const *args, Py_ssize_t c
     uint64_t timestamp = PyLong_AsUnsignedLongLong(args[4]), expires = PyLong_AsUnsignedLongLong(args[5]);
     uint8_t flags = PyLong_AsUnsignedLong(args[6]) & (TOMBSTONE | EXPLICIT);
     uint64_t actor = PyLong_AsUnsignedLongLong(args[8]), counter = PyLong_AsUnsignedLongLong(args[9]);
-    uint32_t voter = (uint32_t)PyLong_AsUnsignedLong(args[10]);
+    uint64_t voter = (uint32_t)PyLong_AsUnsignedLong(args[10]);
     size_t limit = PyLong_AsSize_t(args[11]), entries = 0;
     if (PyErr_Occurred()) return NULL;
     Entry vector[ENTRIES + 1];
@@ -448,7 +455,43 @@ static PyObject *apply_put(PyObject *module, PyObject *const *args, Py_ssize_t c
     if (PyErr_Occurred()) return NULL;
     if (entries > limit || !is_replaced) return none();
     NewVersion version = {actor, counter, timestamp, expires, id.at, flags, 0, {replaced, (size_t)extra}, value};
-    return encode_change(key, vector, entries, &version, voter, before, permanent);
+    return encode_change(key, vector, entries, &version, vote_of(&voter), before, permanent);
+}
+
+static PyObject *apply_touch(PyObject *module, PyObject *const *args, Py_ssize_t count) {
+    Bytes key, stored_bytes, read_bytes;
+    Single held, read;
+    (void)module;
+    if (count != 9) { PyErr_SetString(PyExc_TypeError, "apply_touch() takes 9 arguments"); return NULL; }
+    if (!bytes_of(args[0], &key) || !bytes_of(args[1], &stored_bytes) || !bytes_of(args[2], &read_bytes)) return NULL;
+    uint64_t stamp = PyLong_AsUnsignedLongLong(args[3]), expires = PyLong_AsUnsignedLongLong(args[4]);
+    uint64_t now = PyLong_AsUnsignedLongLong(args[5]);
+    uint64_t actor = PyLong_AsUnsignedLongLong(args[6]), counter = PyLong_AsUnsignedLongLong(args[7]);
+    size_t limit = PyLong_AsSize_t(args[8]);
+    if (PyErr_Occurred()) return NULL;
+    if (limit > ENTRIES || !parse_single(key, stored_bytes, limit, &held) || !is_ordered(&held)) return none();
+    if (held.type || held.flags & ~EXPLICIT || (held.expires && held.expires <= now)) return none();
+    if (!parse_single(key, read_bytes, limit, &read) || read.type) return none();
+    int is_same = read.end == held.end && !memcmp(read.all.at, held.all.at, held.end);
+    if (!is_same && !(renews(&held, &read) && has_seen(&held, &read))) return none();
+    /* A note has the original version's actor and counter at byte 1, and the touch's timestamp at 17. */
+    const uint8_t *old = held.all.at + held.payload;
+    size_t old_note = is_touched(&held) ? TOUCH_NOTE : 0, listed = held.extra - old_note;
+    if ((old_note ? word(old + 17) : held.timestamp) >= stamp) return none();
+    if (listed > LIST_BYTES || (listed && old[old_note] != TAG)) return none();
+    uint8_t extension[TOUCH_NOTE + LIST_BYTES] = {TOUCH_TAG}, votes[VOTE * VOTES];
+    memcpy(extension + 1, old_note ? old + 1 : held.all.at + held.end - META, 16);
+    memcpy(extension + 17, &stamp, 8); memcpy(extension + TOUCH_NOTE, old + old_note, listed);
+    Entry vector[ENTRIES + 1];
+    memcpy(vector, held.all.at + HEAD, 16 * held.entries);
+    size_t entries = cover(vector, held.entries, actor, counter);
+    int many = merge_votes(votes_of(&held), votes_of(&read), votes);
+    if (many < 0 || entries > limit || counter_of(&held, actor, 0) >= counter) return none();
+    NewVersion version = {actor, counter, held.timestamp, expires, id_of(&held), held.flags, 0,
+                          {extension, TOUCH_NOTE + listed}, value_of(&held)};
+    Bytes parts[] = {{held.all.at, held.end}, key};
+    return encode_change(key, vector, entries, &version, (Bytes){votes, (size_t)VOTE * many},
+                         hash_of(TREE_SEED, parts, 2), !expires && is_permanent(&held));
 }
 
 static PyObject *counter_state(PyObject *module, PyObject *const *args, Py_ssize_t count) {
@@ -472,7 +515,7 @@ static PyObject *apply_count(PyObject *module, PyObject *const *args, Py_ssize_t
     if (!bytes_of(args[0], &key) || !bytes_of(args[2], &state)) return NULL;
     uint64_t timestamp = PyLong_AsUnsignedLongLong(args[3]), before = 0;
     uint64_t actor = PyLong_AsUnsignedLongLong(args[4]), counter = PyLong_AsUnsignedLongLong(args[5]);
-    uint32_t voter = (uint32_t)PyLong_AsUnsignedLong(args[6]);
+    uint64_t voter = (uint32_t)PyLong_AsUnsignedLong(args[6]);
     size_t limit = PyLong_AsSize_t(args[7]), kept = PyLong_AsSize_t(args[8]), entries = 0;
     if (PyErr_Occurred()) return NULL;
     if (limit > ENTRIES) return none();
@@ -493,7 +536,7 @@ static PyObject *apply_count(PyObject *module, PyObject *const *args, Py_ssize_t
         id[15 - each] = (uint8_t)(counter >> 8 * each);
     }
     NewVersion version = {actor, counter, timestamp, 0, id, EXPLICIT, COUNTER, {id, 0}, state};
-    return encode_change(key, vector, entries, &version, voter, before, needs_no_cleanup(state, kept));
+    return encode_change(key, vector, entries, &version, vote_of(&voter), before, needs_no_cleanup(state, kept));
 }
 
 static PyObject *is_valid(PyObject *module, PyObject *const *args, Py_ssize_t count) {
@@ -719,6 +762,7 @@ static PyMethodDef methods[] = {
     {"is_valid", (PyCFunction)(void (*)(void))is_valid, METH_FASTCALL, "Verify a record's checksums."},
     {"accept_write", (PyCFunction)(void (*)(void))accept_write, METH_FASTCALL, "Apply a write at a replica."},
     {"apply_put", (PyCFunction)(void (*)(void))apply_put, METH_FASTCALL, "Apply a write at its coordinator."},
+    {"apply_touch", (PyCFunction)(void (*)(void))apply_touch, METH_FASTCALL, "Apply a touch at its coordinator."},
     {"counter_state", (PyCFunction)(void (*)(void))counter_state, METH_FASTCALL, "Extract a counter's state."},
     {"accept_count", (PyCFunction)(void (*)(void))accept_count, METH_FASTCALL, "Apply increments at a replica."},
     {"apply_count", (PyCFunction)(void (*)(void))apply_count, METH_FASTCALL, "Store a counter's next state."},

@@ -59,6 +59,24 @@ def apply_put(
     `flags` are those of the new version (kvnode.core.versions.layout).
     """
 
+def apply_touch(
+    key: bytes,
+    stored: bytes,
+    read: bytes,
+    timestamp: int,
+    expires_ms: int,
+    now_ms: int,
+    actor: int,
+    counter: int,
+    limit: int,
+    /,
+) -> _Change | None:
+    """Return the coordinator's new record, if a touch renews the only stored version.
+
+    `read` is the result of the touch's read. It must have the stored version, or one that the
+    stored version has renewed.
+    """
+
 def counter_state(key: bytes, data: bytes, limit: int, /) -> bytes | None:
     """Verify a record, and return its encoded state if it is a counter without a header."""
 

@@ -12,12 +12,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from kvnode.core.base.codes import WriteKind
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX
 from kvnode.core.ring.features import FeatureLevel
-from kvnode.core.versions.dvvset import Context, Dot, Record, Version, join
+from kvnode.core.versions.dvvset import Context, Dot, Record, Version, covers_all, join
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.paxos_note import without_paxos_note
-from kvnode.core.versions.record import make_version
+from kvnode.core.versions.record import EncodedChange, compiled, encode, make_version
 from kvnode.core.versions.resolve import (
     Confidence,
     awaits_merge,
@@ -42,6 +43,7 @@ from kvnode.core.writes.operation import Change, ClientWrite, Operation, Site, W
 NO_SUCH_KEY = WriteOutcome(number=b"0")
 TYPED_KEY = b"1"
 """The `number` in the result of a touch that has found a typed key."""
+_touch_encoded = compiled("apply_touch")
 
 
 @dataclass(slots=True)
@@ -104,6 +106,20 @@ class Touch(Operation):
         newest = max(alive, key=lambda version: (version.timestamp, version.dot))
         version = next(one for one in record.versions if one.write_id == newest.write_id)
         return Change(record, version, WriteKind.REPAIR)
+
+    def renew_encoded(
+        self, write: ClientWrite, stored: bytes, read: Record, dot: Dot, now_ms: int
+    ) -> EncodedChange | None:
+        """Do as `apply_encoded`, but add no vote. `read` is the replicas' record, which has one
+        version.
+        """
+        if read.context.dots or not covers_all(read.context, write.seen):
+            return None  # The client gets the new record's context, which must cover its session.
+        change: EncodedChange | None = _touch_encoded(
+            write.key, stored, encode(write.key, read), write.timestamp, self.expires_ms, now_ms,
+            *dot, CONTEXT_ENTRIES_MAX,
+        )  # fmt: skip
+        return change
 
     def outcome(
         self, write: ClientWrite, change: Change, states: Sequence[Record], now_ms: int
