@@ -26,7 +26,7 @@ from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.versions import record as records
 from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Record
 from kvnode.core.versions.record import DamagedRecord, decode
-from kvnode.core.writes import increment, put
+from kvnode.core.writes import increment, put, touch
 from kvnode.lifecycle import store_completeness
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.storage.port import Engine
@@ -94,6 +94,7 @@ _WITHOUT_C = [
         (replica, "_accept_count"),
         (increment, "_count_encoded"),
         (put, "_put_encoded"),
+        (touch, "_touch_encoded"),
         (records, "_is_valid"),
     )
 ]

@@ -12,6 +12,7 @@ from kvnode.core.jobs.conflicts.settlement import Settlement
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages.background import Fence
 from kvnode.core.messages.events import (
+    ClientWrite,
     Instant,
     NodeNumber,
     ReplicaReadReply,
@@ -19,15 +20,28 @@ from kvnode.core.messages.events import (
     ReplicaWriteReply,
     WriteKind,
 )
-from kvnode.core.replica import sibling_limit
+from kvnode.core.replica import replica, sibling_limit
+from kvnode.core.replica.leaves import fingerprint
 from kvnode.core.replica.replica import Replica
 from kvnode.core.requests.quorum import explain
+from kvnode.core.requests.quorum.optimistic_read import OptimisticRead
 from kvnode.core.requests.quorum.read import Effects, ReadOp
 from kvnode.core.tasks.steps import Steps
 from kvnode.core.versions import merge, resolve
-from kvnode.core.versions.dvvset import EMPTY, Context, Dot, Record, Version, Vote, find, with_vote
+from kvnode.core.versions.dvvset import (
+    EMPTY,
+    Context,
+    Dot,
+    Record,
+    Version,
+    Vote,
+    covers_all,
+    find,
+    with_vote,
+)
 from kvnode.core.versions.record import DamagedRecord, decode, encode
 from kvnode.core.versions.resolve import Decision
+from kvnode.core.versions.touch_note import is_touched, touched_at
 from kvnode.core.writes.touch import Touch
 from tests.sim.bugs.planted import Place, everywhere, mutant
 
@@ -207,3 +221,46 @@ def _excess_siblings_not_logged() -> Sequence[Place]:
 def _touch_overlooks_itself() -> Sequence[Place]:
     """A repeated touch reports that the key does not exist once its own TTL has passed."""
     return [(Touch, "_time_ms", lambda self, write, record, now_ms: now_ms)]
+
+
+# ---- the fast path of a touch ----------------------------------------------------------------
+
+
+@mutant("a touch trusts the first response", breaks="5-read-is-current")
+def _touch_trusts_first_response() -> Sequence[Place]:
+    """The read before a touch uses one replica's record although another replica's differs."""
+
+    def broken(self: OptimisticRead, last: ReplicaReadReply) -> Record:
+        first = next((reply for reply, _ in self.replies.values()), last)
+        return decode(self.request.key, first.record) if first.record else EMPTY
+
+    return [(OptimisticRead, "agreed_record", broken)]
+
+
+@mutant("a touch ignores a later one", breaks="5-read-is-current")
+def _touch_ignores_later_one() -> Sequence[Place]:
+    """The coordinator's fast path renews a version that has a later touch."""
+    renew = Touch.renew_encoded
+
+    def broken(self: Touch, write: ClientWrite, stored: bytes, read: Record, *more: Any) -> Any:
+        stamp = max(write.timestamp, touched_at(read.versions[0]) + 1)
+        return renew(self, write._replace(timestamp=stamp), stored, read, *more)
+
+    return [(Touch, "renew_encoded", broken)]
+
+
+@mutant("a touch replaces a concurrent write", breaks="4-superseded-stays-so")
+def _touch_replaces_concurrent_write() -> Sequence[Place]:
+    """A replica's fast path accepts a touch whose coordinator has not seen the stored version."""
+    accept = replica._accept_encoded
+
+    def broken(key: StorageKey, stored: bytes | None, sent: bytes, voter: Any, limit: int) -> Any:
+        if voter is None and stored:
+            mine, theirs = decode(key, stored), decode(key, sent)
+            new = theirs.versions[0]
+            if is_touched(new.extension) and not covers_all(theirs.context, mine.context):
+                hashes = fingerprint(key, stored), fingerprint(key, sent)
+                return sent, *new.dot, new.timestamp, *hashes, False
+        return accept(key, stored, sent, voter, limit)
+
+    return [(replica, "_accept_encoded", broken)]

@@ -64,6 +64,48 @@ def touch_is_forwarded_again_after_its_ttl_has_passed(stage: Stage) -> None:
     assert call.outcome == OK
 
 
+@finds("a touch trusts the first response")
+def touch_at_a_replica_that_missed_a_put(stage: Stage) -> None:
+    stale, other, *_ = stage.nodes
+    ada, bob = stage.client(other), stage.client(stale)
+    ada.put(KEY, b"old", w=3)
+    stage.run(2)
+    stage.hold(is_write, targets=[stale])
+    ada.put(KEY, b"new", ttl_ms=2_000)
+    stage.run(0.1)
+    stage.allow(is_write)
+    touch(bob, KEY, 60_000)
+    stage.run(4)
+    assert ada.get(KEY).value == b"new"
+
+
+@finds("a touch ignores a later one")
+def touch_arrives_after_a_later_one(stage: Stage) -> None:
+    first, second, *_ = stage.nodes
+    ada, bob = stage.client(first), stage.client(second, lag_ms=500)
+    stage.client(first).put(KEY, b"value", w=3)
+    stage.run(2)
+    touch(ada, KEY, 60_000)
+    touch(bob, KEY, 1_000)
+    stage.run(3)
+    assert ada.get(KEY).value is None
+
+
+@finds("a touch replaces a concurrent write")
+def touch_arrives_after_a_put(stage: Stage) -> None:
+    first, second, third, *_ = stage.nodes
+    ada, bob = stage.client(first), stage.client(third)
+    ada.put(KEY, b"old", w=3)
+    touch(ada, KEY, 60_000)
+    stage.run(0.1)
+    stage.hold(is_write, targets=[third])
+    touch(ada, KEY, 90_000)
+    stage.hold(is_write, [third], [first])
+    assert bob.put(KEY, b"new").outcome == OK
+    stage.deliver(is_write, first, third)
+    assert stage.client(second).get(KEY).value == b"new"
+
+
 @finds("a gap between two logs not reported")
 def power_cut_takes_the_end_of_a_log_and_leaves_the_next_log(stage: Stage) -> None:
     host = stage.world.hosts[stage.nodes[0]]

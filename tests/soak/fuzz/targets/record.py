@@ -107,6 +107,10 @@ def _check_writing(key, held, sent, request):
     # C must survive any input, and must agree with Python on the records that nodes can create.
     accepted = replica._accept_encoded(key, held, sent, owner, CONTEXT_ENTRIES_MAX)
     accepted = accepted or replica._accept_count(key, held, sent, owner, CONTEXT_ENTRIES_MAX, 8)
+    accepted = accepted or replica._accept_encoded(key, held, sent, None, CONTEXT_ENTRIES_MAX)
+    accepted = accepted or records.compiled("apply_touch")(
+        key, held or sent, sent, timestamp, expires, 0, actor, counter, CONTEXT_ENTRIES_MAX
+    )
     if accepted is not None:
         records._check_head(key, accepted[0])
     pairs = request[_PUT.size :][: _PAIR.size * CONTEXT_ENTRIES_MAX]

@@ -13,6 +13,7 @@ from kvnode.core.messages.events import (
     ReplicaWrite,
     ReplicaWriteReply,
     Status,
+    WriteKind,
 )
 from kvnode.core.replica.ack_ranges import apply_ordinary_puts
 from kvnode.core.replica.node_clock import NodeClock
@@ -20,11 +21,21 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, encode
+from kvnode.core.versions.touch_note import TouchNote, with_note
 from kvnode.core.writes.increment import Increment
 from kvproto.policy.counter_writers import first_writer_id
 from tests.support.core.c_writes import needs_c
 from tests.support.core.cluster import Cluster
-from tests.unit.core.builders import NOW, WALL_MS, at, record, replica_write, topology, version
+from tests.unit.core.builders import (
+    NOW,
+    WALL_MS,
+    at,
+    record,
+    replica_write,
+    topology,
+    version,
+    write_id,
+)
 
 pytestmark = needs_c
 
@@ -65,6 +76,13 @@ def test_late_write_and_hint_are_left_to_the_caller_and_split_the_range() -> Non
     left, answers = applied(write(0), late, write(2), hint)
     assert left == [late, hint]
     assert answers == [done(10), done(12)]
+
+
+def test_touch_is_left_to_the_caller_because_it_may_be_a_read_repair() -> None:
+    note = with_note(b"", TouchNote(2, 1, 9))
+    renewed = version("b2", b"b1", ms=5, key=KEYS[0], write_id=write_id("b1"), extension=note)
+    touch = write(0, id=11, kind=WriteKind.REPAIR, record=encode(KEYS[0], record(renewed)))
+    assert applied(write(0), touch) == ([touch], [done(10)])
 
 
 def test_write_with_id_zero_is_left_to_the_caller() -> None:

@@ -120,7 +120,7 @@ REPAIR = replica_write(record(version("c1", LARGE, ms=5)))
 @pytest.mark.parametrize(
     ("event", "key", "held", "act", "requests"),
     [
-        (PeerRequests(2, writes=[REPAIR]), KEY, HELD, lambda it: it.on_write(REPAIR, NOW), 2),
+        (PeerRequests(2, writes=[REPAIR]), KEY, HELD, lambda it: it.on_write(REPAIR, NOW), 3),
         (
             PeerRequests(2, writes=[REPAIR._replace(fallback_for=3)]), KEY, None,
             lambda it: it.decoded(KEY, REPAIR.record), 1,

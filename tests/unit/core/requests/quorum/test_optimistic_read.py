@@ -9,8 +9,9 @@ from kvnode.core.requests.quorum import coordinator
 from kvnode.core.requests.quorum.optimistic_read import OptimisticRead
 from kvnode.core.versions.dvvset import NOTHING_SEEN
 from kvnode.core.writes.put import Delete, Put
+from kvnode.core.writes.touch import Touch
 from tests.support.core.cluster import SESSION, Cluster, nothing
-from tests.unit.core.builders import WALL_MS, get
+from tests.unit.core.builders import WALL_MS, context, get
 
 
 def absent(_cluster) -> None:
@@ -88,6 +89,39 @@ def test_result_and_messages_are_those_of_a_general_read(monkeypatch, prepare, r
     monkeypatch.setattr(coordinator, "may_be_optimistic", lambda *_: False)
     assert optimistic == [read(prepare, **case) for case in cases]
     assert any(result is not None for result, _ in optimistic)
+
+
+def siblings(cluster) -> None:
+    for value in (b"one", b"other"):
+        cluster.run(cluster.write_request(Put(value, is_explicit=True)))
+
+
+def touch(prepare, seen=NOTHING_SEEN):
+    cluster = Cluster(4, jobs=())
+    prepare(cluster)
+    cluster.sent.clear()
+    write = cluster.write_request(Touch(WALL_MS + 90_000), seen=seen)
+    cluster.send(write, to=cluster.replicas()[0])
+    cluster.deliver()
+    cluster.advance(0.1)
+    return cluster.results.get(write.id), cluster.sent
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("prepare", [*CALM, large, missed_by_one, stale, damaged, slow, siblings])
+@pytest.mark.parametrize("seen", [NOTHING_SEEN, context("z1")], ids=["no session", "session ahead"])
+def test_read_before_a_touch_behaves_as_a_general_read(monkeypatch, prepare, seen) -> None:
+    optimistic = touch(prepare, seen)
+    monkeypatch.setattr(coordinator, "may_be_optimistic", lambda *_: False)
+    assert optimistic == touch(prepare, seen)
+
+
+@pytest.mark.parametrize("prepare", CALM)
+def test_touch_of_replicas_that_agree_needs_no_general_read(monkeypatch, prepare) -> None:
+    monkeypatch.delattr(OptimisticRead, "expanded")
+    monkeypatch.setattr(coordinator.ReadOp, "start", None)
+    result, _ = touch(prepare)
+    assert result.number == (b"" if prepare is stored else b"0")
 
 
 @pytest.mark.parametrize("prepare", CALM)
