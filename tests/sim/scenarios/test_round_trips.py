@@ -75,7 +75,7 @@ TYPED_CALLS = {
     "a sorted set's put": (SORTED_SET, lambda it, number: it.put("member 0", 10 + number), 4),
     "a sorted set's incr": (SORTED_SET, lambda it, _: it.incr("member 0", 1), 5),
     "append": (LIST, lambda it, _: it.append(b"job"), 2),
-    "popleft": (LIST, lambda it, _: it.popleft(), 4),
+    "popleft": (LIST, lambda it, _: it.popleft(), 3),
 }
 
 

@@ -145,7 +145,8 @@ class Connection:
             NodeConnection(f"n{n}", number=n, address=str(n), wake=None, dial=None, bounds=bounds)
             for n in range(count)
         ]
-        engine.router.coordinators, engine.router.partition = lambda *_: nodes, lambda *_: 0
+        engine.router.coordinators = engine.router.replicas = lambda *_: nodes
+        engine.router.partition, engine.router._n_of = lambda *_: 0, {"default": count}
         engine.router.keyspace_epoch = engine.router.generation_of = lambda _: 0
         now_ms = _EPOCH_MS + int(1_000 * self.time())
         engine.clock.observe(now_ms << LOGICAL_BITS, now_ms, self.time())
