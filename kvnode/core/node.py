@@ -96,6 +96,7 @@ from kvnode.core.requests.hint_relay import HintRelay
 from kvnode.core.requests.latches.requester import Latches
 from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.requests.quorum.operations import INTERNAL_MARK, OPERATION_ID_MAX
+from kvnode.core.requests.quorum.own_copy import OwnCopy
 from kvnode.core.requests.quorum.refusals import CLOCK_IS_OFF
 from kvnode.core.requests.scan.coordinator import ScanCoordinator
 from kvnode.core.requests.scan.slices import SliceReader
@@ -159,7 +160,7 @@ class Node:
         peer_levels: PeerLevels | None = None,
         disk_usage: Callable[[], DiskUsage] = DiskUsage,
     ) -> None:
-        self.limits = limits
+        self.limits, self.cluster_key = limits, cluster_key
         self.peer_levels = peer_levels or PeerLevels(number)
         self.clock = HybridClock(max_skew_ms=limits.max_skew_ms)
         self.proposer = proposer or Proposer(number, actor, topology, self.peer_levels)
@@ -188,9 +189,8 @@ class Node:
             self.replica, self.fallback, limits, cluster_key=cluster_key, first_id=first_id,
             acceptor=self.acceptor, enable_conditional=switch.enable,
         )  # fmt: skip
-        self.latches = Latches(
-            number, lambda: self.replica.topology, self.peer_levels, self.coordinator.own_copy
-        )
+        own_copy = OwnCopy(self.replica, self.coordinator.direct)
+        self.latches = Latches(number, lambda: self.replica.topology, self.peer_levels, own_copy)
         self.space: Space = self.replica.space
         self.space.is_healthy = self.coordinator.is_healthy
         self.hint_relay = HintRelay(
@@ -294,6 +294,12 @@ class Node:
             if at is not None and at < due_at:
                 due_at = at
         return due_at
+
+    def on_own_reads(self, count: int, now: Instant) -> None:
+        """Count reads that were served from the own copy, outside a turn. See `next_wake` then."""
+        self._clients.add(now, count)
+        if self.coordinator.usage.unreported:
+            self.runner.wake(Instant(now + EVICTION_DELAY_US))
 
     def apply_acks(self, event: PeerReplies, now: Instant, wall_ms: int) -> Outbox | None:
         """Count write acknowledgements without the cost of `apply`, if they need no stored data.

@@ -233,6 +233,11 @@ class Pump:
         return bool(is_waiting) or self._node.is_serving(self.clock.now_us())
 
     @property
+    def current_store(self) -> Engine | None:
+        """The store, unless it lacks a batch that the core has decided, or the node has stopped."""
+        return None if self._stalled or self._is_stopped else self._engine
+
+    @property
     def why_blocked(self) -> str:
         """The reason why work that needs the store makes no progress, or ""."""
         return self.why_stalled or (BLOCKED if self.is_blocked else "")

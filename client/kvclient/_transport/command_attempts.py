@@ -81,7 +81,7 @@ class CommandAttempts:
         for node in router.coordinators(partition, keyspace):
             is_bad = node.state >= ConnectionState.DRAINING or node in router.slow
             (bad if is_bad or self.streams.is_failing(node.address) else good).append(node.address)
-        if may_join and key not in self.streams.keys_in_use:
+        if may_join and (in_use := self.streams.keys_in_use) and key not in in_use:
             replicas = (node.address for node in router.replicas(partition, keyspace))
             streams = self.streams.existing([each for each in replicas if each in good])
             if streams and streams[0].address == good[0]:

@@ -48,6 +48,7 @@ from kvnode.runtime.clients.hot_keys import HotKeys
 from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clients.list_stream import ListStream
 from kvnode.runtime.clients.local_client import LocalClient
+from kvnode.runtime.clients.own_reads import OwnReads
 from kvnode.runtime.clients.part_guard import PartGuard
 from kvnode.runtime.clients.pipeline import ClientStream, payload, shortened
 from kvnode.runtime.clients.request_codec import (
@@ -125,6 +126,7 @@ class ClientService:
         self._announced = _outline(validator.topology)
         self._streams = 0
         self._pairs = StreamPairs()
+        self._own_reads = OwnReads(node, pump)
         self._requests = MemoryBudget(limits.clients_bytes)
         """Memory held by unanswered requests."""
         self._answers = MemoryBudget(limits.clients_bytes)
@@ -542,13 +544,13 @@ class ClientService:
     def begin(self, batch: PendingBatch, share: Hashable, ops: ClientOps) -> None:
         """Submit the executor's operations through admission control."""
         size = batch.held_bytes = batch.size
-        if batch.scans:
-            self._pump.submit(ClientLists(ops.session, batch.scans))
         has_room = self._requests.has_room(size)
         self._requests.take(size)
         self.operations += len(ops.gets) + len(ops.puts)
         self.busy_keys.note(ops.gets)
         self.busy_keys.note(ops.puts)
+        if batch.scans:
+            self._begin_scans(batch)
         if not has_room:
             ids = (get.id for get in ops.gets), (put.id for put in ops.puts)
             batch.push(
@@ -557,10 +559,21 @@ class ClientService:
         elif ops.gets or ops.puts:
             self._parts.admit(ops, partial(self._enter_unary, share, size))
 
+    def _begin_scans(self, batch: PendingBatch) -> None:
+        pages, others = self._own_reads.scan(batch.scans)
+        if others:
+            self._pump.submit(ClientLists(batch.session, others))
+        if pages:
+            batch.push(pages)
+
     def _enter_unary(self, share: object, size: int, ops: ClientOps) -> None:
-        self.gate.enter(share, ops, size=size)
+        results, others = self._own_reads.get(ops.session, ops.gets)
+        if others or ops.puts:
+            self.gate.enter(share, ClientOps(ops.session, others, ops.puts), size=size)
         if self.gate.waiting:
             self._schedule_heartbeat()
+        if results:
+            self._parts.deliver(ops.session, results)
 
     def forget(self, session: SessionId) -> None:
         """Release the resources of an executor's batch that has ended."""

@@ -3,7 +3,7 @@
 from kvnode.core.base.leaf_match import ChangeLog
 from kvnode.core.replica.hash_trees import HashTrees
 from kvnode.core.requests.latches.requester import Latches
-from kvnode.core.requests.quorum import coordinator, own_copy
+from kvnode.core.requests.quorum import own_reads
 from kvnode.core.requests.quorum.own_copy import OwnCopy
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed import homes
@@ -53,7 +53,7 @@ def _invalid_tree():
 @mutant("two replicas meet any r", breaks=INVARIANT)
 def _any_r():
     """A match serves a read that needs more replicas than have been compared."""
-    return [(own_copy, "are_met", lambda *_: True)]
+    return [(OwnCopy, "_is_quorum", lambda *_: True)]
 
 
 @mutant("a match outlasts a change", breaks=INVARIANT)
@@ -98,4 +98,4 @@ def _early_leaf():
 @mutant("one replica decides a conflict", breaks=INVARIANT)
 def _siblings():
     """A command resolves siblings by the votes that its own replica knows."""
-    return [(coordinator, "has_siblings", lambda _: False)]
+    return [(own_reads, "has_siblings", lambda _: False)]

@@ -27,9 +27,6 @@ class _RecordingReader:
     def __init__(self, node: Node, sent: list[Envelope]) -> None:
         self._slices, self._sent = node.slices, sent
 
-    def __getattr__(self, name: str) -> object:
-        return getattr(self._slices, name)
-
     def on_request(self, peer: int, request: SliceRequest, out: Outbox) -> None:
         self._sent.append(Envelope(peer, peer, request))
         self._slices.on_request(peer, request, out)

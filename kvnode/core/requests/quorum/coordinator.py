@@ -15,8 +15,6 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import TypeVar
 
-from kvnode.core.base.leaf_match import LeafMatch
-from kvnode.core.base.spans import single
 from kvnode.core.base.timer_wheel import at_common_instant, earliest
 from kvnode.core.constants import METADATA_ONLY_BYTES
 from kvnode.core.keys import StorageKey
@@ -49,7 +47,6 @@ from kvnode.core.requests.quorum.hedging import Hedging
 from kvnode.core.requests.quorum.internal_requests import INTERNAL
 from kvnode.core.requests.quorum.operations import OPERATION_ID_MAX, Operations
 from kvnode.core.requests.quorum.optimistic_read import OptimisticRead, may_be_optimistic
-from kvnode.core.requests.quorum.own_copy import OwnCopy
 from kvnode.core.requests.quorum.read import ReadOp, Then
 from kvnode.core.requests.quorum.refusals import refuse
 from kvnode.core.requests.quorum.strict_read import (
@@ -64,7 +61,7 @@ from kvnode.core.requests.quorum.write_op import WriteOp
 from kvnode.core.ring.quorums import Quorum
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
-from kvnode.core.versions.record import Encoded, has_siblings
+from kvnode.core.versions.record import Encoded
 from kvnode.core.versions.resolve import Decision
 from kvproto.formats.reasons import Reason
 from kvproto.policy.hot_reads import COUNTED_KEYS_MAX, HOT_READS, in_turn
@@ -92,7 +89,6 @@ class Coordinator:
         "direct",
         "internal",
         "naming_down",
-        "own_copy",
         "usage",
     )  # fmt: skip
 
@@ -128,7 +124,6 @@ class Coordinator:
         self.usage, self.internal = self._ops.usage, self._ops.internal
         self.naming_down = self._ops.naming_down
         self.direct = DirectReader(self._ops, replica, cluster_key)
-        self.own_copy = OwnCopy(replica, self.direct)
 
     @property
     def clock_is_off(self) -> bool:
@@ -277,31 +272,8 @@ class Coordinator:
         """Start a client's read, or refuse it if this node cannot coordinate it now."""
         if self._refuses(origin, request):
             return
-        if request.match is not None:
-            if self._reads_own_copy(origin, request, request.match):
-                return
-            request = request._replace(match=None)
         if not (request.epoch and self.direct.on_get(SessionId(origin), request)):
             self._start_read(origin, request)
-
-    def _reads_own_copy(self, origin: int, request: ClientGet, match: LeafMatch) -> bool:
-        """Run a read with this replica as its whole quorum. Return False if it needs a real one."""
-        ops, replica, key = self._ops, self._replica, request.key
-        route = ops.routes.of_read(request)
-        quorums = Quorum(route.owners, route.r), *route.regions
-        if not self.own_copy.serves(match, *single(key), request.keyspace, quorums):
-            return False
-        if not (may_be_optimistic(request) and replica.has_fetched(key)):
-            return False
-        own, op_id = replica.number, ops.take_id(is_internal=origin == INTERNAL)
-        reply = replica.on_read(ReplicaRead(op_id, key, request.deadline_us, b""), ops.now)
-        if reply.status is not Status.DONE or (reply.record and has_siblings(reply.record)):
-            return False
-        ops.table[op_id] = OptimisticRead(
-            op_id, request._replace(r=1), origin, (own,), [own], ops.epoch, ops.now, ops.now
-        )
-        self.on_read_reply(own, reply)
-        return True
 
     def on_strict_gets(self, origin: int, gets: Iterable[StrictGet]) -> None:
         """Start strict reads (kvnode.core.requests.quorum.strict_read)."""
@@ -698,13 +670,9 @@ class Coordinator:
             op.then(merged, op.replies.usable_owners >= op.request.r)
 
     def _answer_read(self, op: OptimisticRead | ReadOp, result: GetResult | Failure) -> None:
-        request = op.request
-        if isinstance(result, GetResult):
-            if request.match is not None:
-                result = result._replace(is_own_copy=True)
-            if request.keyspace.max_bytes:
-                self.usage.on_read(op.origin, request, is_hit=result.value is not None)
         self._ops.answer(op.origin, result)
+        if op.request.keyspace.max_bytes and isinstance(result, GetResult):
+            self.usage.on_read(op.origin, op.request, is_hit=result.value is not None)
 
     def fail(self, op: ReadOp, failure: Failure) -> None:
         """Remove a failed read, and report the failure to the client or to the read's callback.

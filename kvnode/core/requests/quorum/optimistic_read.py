@@ -9,6 +9,7 @@ Invariant: the messages, the timers and the result are those that a `ReadOp` wou
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Sequence
 from typing import ClassVar
 
@@ -39,6 +40,46 @@ def may_be_optimistic(request: ClientGet, then: Then | None = None) -> bool:
     """
     checks_session = request.watermark or (then is None and request.seen is not NOTHING_SEEN)
     return not checks_session and not request.explain
+
+
+def common_result(
+    request: ClientGet, data: bytes, cluster_key: bytes, wall_ms: int
+) -> GetResult | None:
+    """Return the result for a record that is absent, a single plain version or a typed key.
+
+    Return None for any other record, including a damaged one.
+    """
+    if not data:
+        return GetResult(request.id, None, b"", 0, _AGREED, None)
+    if request.with_versions:
+        return None
+    if (visible := visible_value(request.key, data)) is None:
+        return _header_result(request, data, wall_ms) if request.with_header else None
+    value, stamp, expires_ms, is_tombstone, vector, _ = visible
+    shown = None if is_tombstone or 0 < expires_ms <= wall_ms else value
+    context = sign_vector(cluster_key, request.key, vector)
+    return GetResult(request.id, shown, context, stamp, _AGREED, None, expires_ms)
+
+
+def _header_result(request: ClientGet, data: bytes, wall_ms: int) -> GetResult | None:
+    try:
+        versions = decode(request.key, data).versions
+    except DamagedRecord:
+        return None
+    state = COUNTER.state_of(versions)
+    if (header := state.ruling_header()) is None:
+        return None
+    detail = Detail((), (), "", (), (), False, False, header=header)
+    value = state.value(wall_ms)
+    return GetResult(request.id, value, b"", header.created, _AGREED, detail, header.expiry)
+
+
+def _metadata_or_all(data: bytes) -> bytes:
+    """Return the metadata of a record that has not been verified, or all of a malformed one."""
+    try:
+        return metadata_of(data)
+    except (struct.error, IndexError):
+        return data
 
 
 class OptimisticRead:
@@ -80,48 +121,26 @@ class OptimisticRead:
 
     def result(self, last: ReplicaReadReply, cluster_key: bytes, wall_ms: int) -> GetResult | None:
         """Return the result once the last response has arrived, or None if it needs a `ReadOp`."""
-        records = [reply.record for reply, _ in self.replies.values()]
-        records.append(last.record)
-        key, request_id = self.request.key, self.request.id
-        if not any(records):
-            return GetResult(request_id, None, b"", 0, _AGREED, None)
-        # This verifies the first record. The others count only by their metadata.
-        if not records[0] or self.request.with_versions:
-            return None
-        if (visible := visible_value(key, records[0])) is None:
-            return self._header_result(last, wall_ms) if self.request.with_header else None
-        for record in records:
-            if record != records[0] and not record.startswith(metadata_of(records[0])):
-                return None
-        value, stamp, expires_ms, is_tombstone, vector, _ = visible
-        shown = None if is_tombstone or 0 < expires_ms <= wall_ms else value
-        context = sign_vector(cluster_key, key, vector)
-        return GetResult(request_id, shown, context, stamp, _AGREED, None, expires_ms)
+        first = self._equal_record(last)
+        return None if first is None else common_result(self.request, first, cluster_key, wall_ms)
 
     def agreed_record(self, last: ReplicaReadReply) -> Record | None:
         """Return the record if all responses have the same one and it covers the session."""
-        first, *others = *(reply.record for reply, _ in self.replies.values()), last.record
+        if (first := self._equal_record(last)) is None:
+            return None
         try:
             record = decode(self.request.key, first) if first else EMPTY
         except DamagedRecord:
             return None
-        for other in others:
-            if other != first and not (first and other.startswith(metadata_of(first))):
-                return None
         return record if covers_all(record.context, self.request.seen) else None
 
-    def _header_result(self, last: ReplicaReadReply, wall_ms: int) -> GetResult | None:
-        """Return the result if all replicas hold the same typed key, and otherwise None."""
-        if (record := self.agreed_record(last)) is None or not record.versions:
-            return None
-        state = COUNTER.state_of(record.versions)
-        if (header := state.ruling_header()) is None:
-            return None
-        detail = Detail((), (), "", (), (), False, False, header=header)
-        value = state.value(wall_ms)
-        return GetResult(
-            self.request.id, value, b"", header.created, _AGREED, detail, header.expiry
-        )
+    def _equal_record(self, last: ReplicaReadReply) -> bytes | None:
+        """Return the first response's record if all have its metadata. It is not verified yet."""
+        first, *others = *[reply.record for reply, _ in self.replies.values()], last.record
+        for other in others:
+            if other != first and not (first and other.startswith(_metadata_or_all(first))):
+                return None
+        return first
 
     def expanded(self, limits: Limits, own: NodeNumber) -> ReadOp:
         """Return the general form of this read, in the same state."""

@@ -16,13 +16,13 @@ See docs/internals/redis.md.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from kvnode.core.base.leaf_match import PREFIX_BYTES, PREFIX_SHIFT, ChangeLog, LeafMatch
-from kvnode.core.keys import Partition, StorageKey
+from kvnode.core.keys import Partition, StorageKey, partition_of_key
+from kvnode.core.messages.events import ClientGet
+from kvnode.core.messages.scans import ClientList
 from kvnode.core.replica.replica import Replica
 from kvnode.core.requests.quorum.direct import DirectReader
-from kvnode.core.ring.quorums import Quorum, are_met
+from kvnode.core.ring.quorums import are_met, read_quorums
 from kvnode.core.ring.topology import Keyspace
 
 _N_BITS = 16
@@ -39,8 +39,8 @@ class OwnCopy:
         self._replica, self._direct = replica, direct
         self._logs: dict[bytes, ChangeLog] = {}
         self._unsynced: set[bytes] = set()
-        self._unsynced_turns = 0, 0
-        """The latest turn and the latest durable turn for which `_unsynced` was computed."""
+        self._unsynced_after = -1
+        """The durable turn for which `_unsynced` was computed, or -1 if it is out of date."""
         replica.observers.append(self)
 
     # ---- comparing -------------------------------------------------------------------------
@@ -64,10 +64,11 @@ class OwnCopy:
         return bool(leaf) and leaf == self.leaf(keyspace, prefix)
 
     def _is_durable(self, head: bytes) -> bool:
-        """Return whether all records with a prefix are durable. Call this only between turns."""
+        """Return whether all records with a prefix are durable."""
         replica = self._replica
-        if (turns := (replica.turn, replica.durable_turn)) != self._unsynced_turns:
-            self._unsynced_turns, self._unsynced = turns, replica.unsynced_prefixes(PREFIX_BYTES)
+        if self._unsynced_after != replica.durable_turn:
+            self._unsynced = replica.unsynced_prefixes(PREFIX_BYTES)
+            self._unsynced_after = replica.durable_turn
         return head not in self._unsynced
 
     def _counts(self, start: bytes, end: bytes, keyspace: Keyspace, epoch: int) -> bool:
@@ -79,20 +80,23 @@ class OwnCopy:
 
     # ---- reading ---------------------------------------------------------------------------
 
-    def serves(
-        self,
-        match: LeafMatch,
-        start: bytes,
-        end: bytes,
-        keyspace: Keyspace,
-        quorums: Iterable[Quorum],
-    ) -> bool:
-        """Return whether the local records in [start, end) can stand for these quorums."""
+    def serves(self, request: ClientGet | ClientList, start: bytes, end: bytes) -> bool:
+        """Return whether the local records in [start, end) can stand for a request's quorum."""
+        match = request.match
         return (
-            not match.log.has_changed(match.since, start, end)
-            and are_met(quorums, (self._replica.number, match.peer))
-            and self._counts(start, end, keyspace, match.epoch)
+            match is not None
+            and not match.log.has_changed(match.since, start, end)
+            and self._is_quorum(match.peer, request, StorageKey(start))
+            and self._counts(start, end, request.keyspace, match.epoch)
         )
+
+    def _is_quorum(self, peer: int, request: ClientGet | ClientList, key: StorageKey) -> bool:
+        """Return whether this replica and one other are enough for a request."""
+        if request.scope is None:
+            return request.r <= 2
+        topology, pair = self._replica.topology, (self._replica.number, peer)
+        partition = partition_of_key(key, topology.partition_bits)
+        return are_met(read_quorums(topology, partition, request.keyspace, request.scope), pair)
 
     # ---- following changes -----------------------------------------------------------------
 
@@ -117,6 +121,7 @@ class OwnCopy:
 
     def on_commit(self, key: StorageKey, old: bytes | None, new: bytes | None) -> None:
         """Note that a local record has changed."""
+        self._unsynced_after = -1
         if self._logs:
             self.on_written(key)
 

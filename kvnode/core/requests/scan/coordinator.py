@@ -27,7 +27,6 @@ from itertools import chain, compress, filterfalse
 from operator import attrgetter
 from typing import Any
 
-from kvnode.core.base.leaf_match import LeafMatch
 from kvnode.core.base.pacing import page_rests_until
 from kvnode.core.base.request_ids import CLIENT_SCAN_TAG
 from kvnode.core.base.timer_wheel import earliest
@@ -148,7 +147,7 @@ class ScanCoordinator:
         self._cluster_key = cluster_key
         self._pages: dict[ScanPage, None] = {}
         self._queued: dict[ScanPage, None] = {}
-        """The pages that wait for one of `PAGES_MAX` others to end, or for the next turn."""
+        """The pages that have not started, because `PAGES_MAX` others were in progress."""
         self._parts: dict[int, tuple[ScanPage, PagePart]] = {}
         """The per-partition parts of scan pages that are waiting for owners, by request id."""
         self._reads: dict[int, tuple[PagePart, StorageKey]] = {}
@@ -192,7 +191,7 @@ class ScanCoordinator:
                 self._send(event.session, refusal)
             elif is_of_one_key(request):
                 self._latched.add(request, self._now, partial(self._send, event.session))
-            elif self._queued or not self._has_capacity:
+            elif self._queued or len(self._pages) >= PAGES_MAX:
                 self._queued[self._new_page(event.session, request)] = None
             else:
                 self._start(self._new_page(event.session, request))
@@ -233,12 +232,8 @@ class ScanCoordinator:
             self._drop_parts(page)
             self._start(page)
 
-    @property
-    def _has_capacity(self) -> bool:
-        return len(self._pages) < PAGES_MAX and not self._slices.is_turn_full
-
     def _start_queued(self) -> None:
-        while self._queued and self._has_capacity:
+        while self._queued and len(self._pages) < PAGES_MAX:
             page = next(iter(self._queued))
             del self._queued[page]
             # The wait must not use up the time that a page has for reading.
@@ -291,8 +286,7 @@ class ScanCoordinator:
     # ---- steps of a page -----------------------------------------------------------------
 
     def _advance(self, page: ScanPage) -> None:
-        is_cut_short = page.is_own_copy and page.has_moved and self._slices.is_turn_full
-        if is_cut_short or page.is_over(self._now):
+        if page.is_over(self._now):
             self._answer(page)
         elif self._is_throttled(page):
             self._waiting.append(page)
@@ -324,21 +318,10 @@ class ScanCoordinator:
             for partition, span in page.next_parts(topology.partition_bits)
         ]
         for part in page.parts:
-            if request.match is not None and not self._reads_own_copy(page, part, request.match):
-                page.request, page.is_own_copy = request._replace(match=None), False
             part.id = self._replica.request_ids.next(CLIENT_SCAN_TAG)
             self._parts[part.id] = (page, part)
         for part in page.parts:
             self._advance_part(page, part)
-
-    def _reads_own_copy(self, page: ScanPage, part: PagePart, match: LeafMatch) -> bool:
-        """Take this replica's response as a part's whole quorum. Return False if it is not one."""
-        span, own_copy = part.span, self._coordinator.own_copy
-        if not own_copy.serves(match, span.start, span.end, page.request.keyspace, part.quorums):
-            return False
-        request = page.request_for_own_copy(part)
-        part.take_alone(self._replica.number, request, self._slices.read_now(request))
-        return True
 
     def _advance_part(self, page: ScanPage, part: PagePart) -> None:
         """Merge the responses for one partition of a scan once r owners have responded.
@@ -645,7 +628,6 @@ class ScanCoordinator:
                 part.end_before(key, result._replace(id=page.request.id))
             else:
                 assert isinstance(result, GetResult)
-                page.is_own_copy = False
                 part.take_read(key, result, page.request.what, self._wall_ms)
                 if may_return(part, key, result, self._wall_ms):
                     self._read_again(page, part, [key])

@@ -29,7 +29,6 @@ from kvnode.core.constants import (
     PAGE_US,
     SLICE_BYTES,
     SLICE_KEYS,
-    SLICE_STEP,
     SLICES_AT_ONCE,
 )
 from kvnode.core.keys import Partition, StorageKey, partition_bounds, partition_of_key
@@ -123,11 +122,6 @@ class PagePart:
         """
         self.failure: Failure | None = None
         """The error that stopped the scan of this partition's range, if any."""
-
-    def take_alone(self, node: NodeNumber, request: SliceRequest, response: SliceResponse) -> None:
-        """Record one replica's response, and let it stand for the quorums."""
-        self.quorums, self.requests[node] = (Quorum((node,), 1),), request
-        self.accept(node, response)
 
     @property
     def is_done(self) -> bool:
@@ -273,8 +267,8 @@ class ScanPage:
 
     __slots__ = (
         "_bytes", "_first", "_hard_end", "_held", "_last", "_records_per_key", "_soft_end", "count",
-        "ends_at", "failure", "is_own_copy", "is_remote", "is_small", "latched_reads", "listed",
-        "parts", "place", "request", "session", "step_began", "step_keys", "weak_until", "width",
+        "ends_at", "failure", "is_remote", "is_small", "latched_reads", "listed", "parts", "place",
+        "request", "session", "step_began", "step_keys", "weak_until", "width",
     )  # fmt: skip
 
     def __init__(
@@ -284,8 +278,6 @@ class ScanPage:
         self.is_remote = round_trip_us > 0
         """Whether each step waits for another region."""
         self.request = request
-        self.is_own_copy = request.match is not None
-        """Whether the page has been read without a quorum so far."""
         start, end = request.span.start, request.stop or request.span.end
         self._first, self._last = (end, start) if request.span.is_reverse else (start, end)
         self.place = self._first
@@ -409,14 +401,6 @@ class ScanPage:
         )
         return slice_request
 
-    def request_for_own_copy(self, part: PagePart) -> SliceRequest:
-        """Create the request for a part that this node reads alone, within one turn."""
-        return SliceRequest(
-            part.id, part.partition, part.span, min(self.keys_each, SLICE_STEP), self.bytes_each,
-            with_records=self.request.what in (ScanDetail.ITEMS, ScanDetail.RECORDS),
-            is_only_replica=True,
-        )  # fmt: skip
-
     def await_latch(self) -> None:
         """Let this step wait for a latch. A new page would lose its place in the latch's queue."""
         self.latched_reads += 1
@@ -480,10 +464,7 @@ class ScanPage:
         resume.
         """
         place = self.request.stop if self.place == self._last else self.place
-        return ListResult(
-            self.request.id, tuple(self.listed), self.count, place, is_throttled,
-            is_own_copy=self.is_own_copy,
-        )  # fmt: skip
+        return ListResult(self.request.id, tuple(self.listed), self.count, place, is_throttled)
 
     @property
     def _capacity(self) -> int:

@@ -84,19 +84,6 @@ class SliceReader:
         serve = self._relay.relay_range if request.relays_hints else self._serve
         self._tasks.start(object(), serve(peer, request))
 
-    @property
-    def is_turn_full(self) -> bool:
-        """Whether this turn has read so much that further scans should wait for the next."""
-        return self._runner.store.is_turn_full
-
-    def read_now(self, request: SliceRequest) -> SliceResponse:
-        """Read one step of a collection whose records are known to be durable."""
-        span = request.span
-        pairs, is_last = self._runner.store.scan(
-            Family.RECORDS, span.start, span.end, request.limit, is_reverse=span.is_reverse
-        )
-        return slice_of(request, pairs, self._status(request), is_whole=is_last)
-
     def _serve(self, peer: NodeNumber, request: SliceRequest) -> Steps[None]:
         span, was_behind = request.span, self._replica.is_behind
         if self._is_confirmed_by_trees(request):

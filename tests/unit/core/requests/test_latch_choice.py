@@ -13,7 +13,7 @@ class AllUpgraded:
 
 def test_slow_peer_gets_no_latch_unless_a_majority_needs_it():
     node = Cluster(3, jobs=())[1].node
-    latches = Latches(1, lambda: node.topology, AllUpgraded(), node.coordinator.own_copy)
+    latches = Latches(1, lambda: node.topology, AllUpgraded(), node.latches.own_copy)
     for peer in (2, 3):
         latches.on_peer_reachable(peer, LatchTable(), is_suspect=False)
 
