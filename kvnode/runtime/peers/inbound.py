@@ -182,8 +182,8 @@ class InboundLink:
         self.has_undelivered_batch, self._needs_delivery_report = False, True
         self.outgoing.force_frame()
 
-    def _request_frame(self, *, at_once: bool = False) -> None:
-        self.outgoing.force_frame(at_once=at_once)
+    def _request_frame(self) -> None:
+        self.outgoing.force_frame()
 
     def _end_if_silent(self) -> float | None:
         # By this time the peer's own failure detector has given this node up.

@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable
 from itertools import islice
-from typing import Protocol
 
 from kvnode.core.requests.latches.requester import PART_LATCHES_MAX, Latches, prefixes_of
 from kvnode.core.requests.latches.table import LatchRequest
@@ -27,13 +26,6 @@ live one finishes its command or takes a latch at another replica.
 """
 
 
-class RequestFrame(Protocol):
-    """Makes a stream write a frame, as `Outgoing.force_frame` does."""
-
-    def __call__(self, *, at_once: bool = False) -> None:
-        """Write the frame soon, or within this call."""
-
-
 class OutgoingLatches:
     """This node's requests and releases that wait for the next frame to one peer.
 
@@ -41,9 +33,8 @@ class OutgoingLatches:
         request_frame: Makes the stream write a frame, for which it calls `fill`.
     """
 
-    def __init__(self, clock: Clock, request_frame: RequestFrame) -> None:
-        self._clock, self._request_frame = clock, request_frame
-        self._outstanding = 0
+    def __init__(self, request_frame: Callable[[], None]) -> None:
+        self._request_frame = request_frame
         self._requests: OrderedDict[int, LatchRequest] = OrderedDict()
         self._releases: list[int] = []
         self.is_due = False
@@ -52,23 +43,15 @@ class OutgoingLatches:
     def request(self, request: LatchRequest) -> None:
         """Send a request."""
         self._requests[request.id] = request
-        self._outstanding += 1
-        if len(self._requests) == 1:
-            self.is_due = True
-            self._request_frame(at_once=self._outstanding == 1)
+        if not self.is_due:
+            self._schedule()
 
     def release(self, request: LatchRequest) -> None:
         """Release or cancel a request. There is no response."""
-        self._outstanding -= 1
         if self._requests.pop(request.id, None) is None:
             self._releases.append(request.id)
             if not self.is_due:
-                self.is_due = True
-                self._clock.call_soon(self._schedule_if_due)
-
-    def _schedule_if_due(self) -> None:
-        if self.is_due:
-            self._request_frame()
+                self._schedule()
 
     def fill(self, frame: peer_pb2.PeerFrame) -> bool:
         """Move the releases and the next requests into a frame. Return whether it has a request."""
@@ -118,7 +101,7 @@ class IncomingLatches:
         self,
         latches: Latches,
         clock: Clock,
-        request_frame: RequestFrame,
+        request_frame: Callable[[], None],
         end_if_silent: Callable[[], float | None],
     ) -> None:
         self._table, self._own_copy, self._clock = latches.table, latches.own_copy, clock
@@ -150,8 +133,7 @@ class IncomingLatches:
                 continue
             requests[request.id] = request
         if self._granted or self._refused:
-            self.is_due = True
-            self._request_frame(at_once=len(requests) == 1)
+            self._schedule()
         if not self._is_watching:
             self._watch()
 

@@ -180,10 +180,10 @@ class Link:
             self._is_beat_due = True
             self.outgoing.force_frame(at_once=True)
 
-    def request_frame(self, *, at_once: bool = False) -> None:
+    def request_frame(self) -> None:
         """Write a frame soon, even if no request is queued."""
         if self.outgoing is not None:
-            self.outgoing.force_frame(at_once=at_once)
+            self.outgoing.force_frame()
 
     def end(self) -> None:
         """End the stream even if requests are in flight. It then reconnects."""
@@ -269,7 +269,7 @@ class Peer:
         self.knows_calls = False
         """Whether that release serves calls."""
         self._is_old = False
-        self.latches = OutgoingLatches(pump.clock, self.link.request_frame)
+        self.latches = OutgoingLatches(self.link.request_frame)
         self._report = report
         self._detector = detector
         self._clock = pump.clock
