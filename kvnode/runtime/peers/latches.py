@@ -30,11 +30,12 @@ class OutgoingLatches:
     """This node's requests and releases that wait for the next frame to one peer.
 
     Args:
+        clock: Schedules the releases.
         request_frame: Makes the stream write a frame, for which it calls `fill`.
     """
 
-    def __init__(self, request_frame: Callable[[], None]) -> None:
-        self._request_frame = request_frame
+    def __init__(self, clock: Clock, request_frame: Callable[[], None]) -> None:
+        self._clock, self._request_frame = clock, request_frame
         self._requests: OrderedDict[int, LatchRequest] = OrderedDict()
         self._releases: list[int] = []
         self.is_due = False
@@ -50,8 +51,9 @@ class OutgoingLatches:
         """Release or cancel a request. There is no response."""
         if self._requests.pop(request.id, None) is None:
             self._releases.append(request.id)
-            if not self.is_due:
-                self._schedule()
+            if not self.is_due:  # The command's reply goes first, because its caller is waiting.
+                self.is_due = True
+                self._clock.call_soon(self._request_frame)
 
     def fill(self, frame: peer_pb2.PeerFrame) -> bool:
         """Move the releases and the next requests into a frame. Return whether it has a request."""

@@ -269,7 +269,7 @@ class Peer:
         self.knows_calls = False
         """Whether that release serves calls."""
         self._is_old = False
-        self.latches = OutgoingLatches(self.link.request_frame)
+        self.latches = OutgoingLatches(pump.clock, self.link.request_frame)
         self._report = report
         self._detector = detector
         self._clock = pump.clock

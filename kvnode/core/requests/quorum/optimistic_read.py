@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import ClassVar
 
+from kvnode.core.keys import StorageKey
 from kvnode.core.messages.events import (
     ClientGet,
     Detail,
@@ -28,9 +30,10 @@ from kvnode.core.versions.context import sign_vector
 from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Record, covers_all
 from kvnode.core.versions.record import DamagedRecord, decode, metadata_of, visible_value
 from kvnode.core.versions.resolve import Confidence
-from kvnode.core.versions.types.counter import COUNTER
+from kvnode.core.versions.types.counter import COUNTER, CounterState
 
 _DONE, _AGREED = Status.DONE, Confidence.AGREED  # Access to enum members is slow.
+_SMALL_BYTES = 512
 
 
 def may_be_optimistic(request: ClientGet, then: Then | None = None) -> bool:
@@ -63,15 +66,22 @@ def common_result(
 
 def _header_result(request: ClientGet, data: bytes, wall_ms: int) -> GetResult | None:
     try:
-        versions = decode(request.key, data).versions
+        state = (_state_in if len(data) > _SMALL_BYTES else _small_state_in)(request.key, data)
     except DamagedRecord:
         return None
-    state = COUNTER.state_of(versions)
     if (header := state.ruling_header()) is None:
         return None
     detail = Detail((), (), "", (), (), False, False, header=header)
     value = state.value(wall_ms)
     return GetResult(request.id, value, b"", header.created, _AGREED, detail, header.expiry)
+
+
+def _state_in(key: StorageKey, data: bytes) -> CounterState:
+    return COUNTER.state_of(decode(key, data).versions)
+
+
+_small_state_in = lru_cache(maxsize=1_024)(_state_in)
+"""Every command on a typed key reads its header, which rarely changes."""
 
 
 def _metadata_or_all(data: bytes) -> bytes:
