@@ -61,20 +61,12 @@ _NODE_SHARE = 0.9
 _ALLOWANCE_MAX_S = 3.0
 """The limit up to which a call's failed attempts lengthen the allowance of its next one."""
 _SCRIPTS = frozenset(b"EVAL EVAL_RO EVALSHA EVALSHA_RO FCALL FCALL_RO".split())
-_AT_HOME = b"L", b"X"
-"""The initials of the commands that read a list or a stream."""
 
 
 def _first_key(arguments: Sequence[bytes]) -> bytes:
     """Return the argument that routes a command. The keys of a script follow their number."""
     place = 3 if arguments[0].upper() in _SCRIPTS else 1
     return arguments[place] if len(arguments) > place else b""
-
-
-def _suits_any_replica(arguments: Sequence[bytes]) -> bool:
-    """Return whether a command needs neither its key's home nor its Paxos proposer or counter."""
-    name = arguments[0].upper()
-    return not name.startswith(_AT_HOME) if name in READS else is_idempotent(arguments)
 
 
 class Pipeline:
@@ -100,7 +92,6 @@ class Pipeline:
             is_read or (repeat_writes and not is_exact and is_idempotent(each))
             for each, is_read in pairs
         ]
-        self._may_join = all(map(_suits_any_replica, commands))
         self.is_blocking = len(commands) == 1 and may_block(commands[0])
         self.response_timeout_s = math.inf
         """How long a blocking command that cannot be repeated waits for a suspected node."""
@@ -156,7 +147,7 @@ class Pipeline:
         keyspace, outlast = self.request.keyspace, cluster.commands.outlast
         while True:
             may_change, rounds = False, rounds + 1
-            for address in cluster.commands.addresses(keyspace, self._key, may_join=self._may_join):
+            for address in cluster.commands.addresses(keyspace, self._key, self._commands):
                 self._after = await outlast(keyspace, self.written_keys, deadline)
                 if cluster.is_closed:
                     self._best = [errors.Unavailable(WAS_CLOSED) for _ in self.is_read]

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine, Iterable
+from collections.abc import Coroutine, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Protocol
 
@@ -21,6 +21,7 @@ from kvclient._transport.command_streams import CommandStream, CommandStreams
 from kvclient.errors import KVError
 from kvproto import kv_pb2 as pb
 from kvproto.formats.timestamps import LOGICAL_BITS
+from kvproto.policy.command_retries import READS, is_idempotent
 from kvproto.transport.status import StreamEnded
 from kvproto.transport.tls import TLS
 
@@ -31,6 +32,8 @@ _CONFIRMED_MAX = 256
 _CLOSE_S = 2.0
 """How long a closing client waits for its confirmations."""
 
+_AT_HOME = b"L", b"X"
+"""The initials of the commands that read a list or a stream."""
 _FINAL = (pb.UNKNOWN_KEYSPACE, pb.INVALID_REQUEST, pb.PERMISSION_DENIED, pb.UNAUTHENTICATED)
 
 Answer = asyncio.Future[pb.CommandsResponse | KVError]
@@ -68,11 +71,11 @@ class CommandAttempts:
         """By stream, keyspace and key, the claims whose confirmation has yet to be sent."""
         self._confirmations: set[asyncio.Task[None]] = set()
 
-    def addresses(self, keyspace: str, key: bytes, *, may_join: bool = False) -> list[str]:
+    def addresses(self, keyspace: str, key: bytes, commands: Sequence[Sequence[bytes]] = ()) -> list[str]:
         """Return the nodes in a key's order of preference, but those that are failing last.
 
-        With `may_join`, a replica comes first if the request can join a message to it. The requests
-        for a key that is in use stay at its first replica, where they share their work.
+        Another replica comes first if `commands` can join a message to it. The commands on a key
+        that is in use stay at its first replica, where they share their work.
         """
         router = self._cluster.engine.router
         partition = router.partition(keyspace, key)
@@ -81,7 +84,8 @@ class CommandAttempts:
         for node in router.coordinators(partition, keyspace):
             is_bad = node.state >= ConnectionState.DRAINING or node in router.slow
             (bad if is_bad or self.streams.is_failing(node.address) else good).append(node.address)
-        if may_join and (in_use := self.streams.keys_in_use) and key not in in_use:
+        in_use = self.streams.keys_in_use
+        if commands and in_use and key not in in_use and all(map(_suits_any_replica, commands)):
             replicas = (node.address for node in router.replicas(partition, keyspace))
             streams = self.streams.existing([each for each in replicas if each in good])
             if streams and streams[0].address == good[0]:
@@ -204,6 +208,12 @@ class CommandAttempts:
             await stream.require_response(deadline)
         self.address_request(request)
         return stream.ends_attempts and _is_done(await stream.attempt(request, deadline))
+
+
+def _suits_any_replica(arguments: Sequence[bytes]) -> bool:
+    """Return whether a command needs neither its key's home nor its Paxos proposer or counter."""
+    name = arguments[0].upper()
+    return not name.startswith(_AT_HOME) if name in READS else is_idempotent(arguments)
 
 
 def _is_done(response: pb.CommandsResponse | KVError) -> bool:

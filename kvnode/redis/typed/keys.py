@@ -52,7 +52,6 @@ from kvnode.redis.values.headers import (
     retire,
 )
 from kvnode.redis.values.rewrites import (
-    Guess,
     OnWon,
     Plan,
     Target,
@@ -409,14 +408,12 @@ class TypedKey:
         if self.key_type is KeyType.HASH:
             yield from reset_missed_counters(writes, results)
 
-    def rewrite(
-        self, name: bytes, plan: Plan, on_won: OnWon | None = None, guess: Guess | None = None
-    ) -> Steps[bool]:
+    def rewrite(self, name: bytes, plan: Plan, on_won: OnWon | None = None) -> Steps[bool]:
         """Change one member by a conditional write, as kvnode.redis.values.rewrites does.
 
         A plan that stores a value must call `create` first, and use the expiry NEVER.
         """
-        return rewrite(self.session, self._target(name), plan, on_won, guess)
+        return rewrite(self.session, self._target(name), plan, on_won)
 
     def earlier_rewrite(
         self, name: bytes, *, is_increment: bool = False

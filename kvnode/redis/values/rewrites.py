@@ -17,19 +17,17 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from contextlib import suppress
 from typing import NamedTuple
 
 from kvnode.core.constants import WRITE_ID_BYTES
 from kvnode.core.messages.events import Failure
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.quorums import Quorum, are_met, majority, write_quorums
-from kvnode.core.ring.scopes import reads_see_all_writes
 from kvnode.core.ring.topology import Consistency, Keyspace, Resolve
 from kvnode.core.typed_keys import type_in
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.writes.increment import Increment
-from kvnode.redis.procedures.steps import Steps, execute, sleep, together, write_all
+from kvnode.redis.procedures.steps import Steps, execute, sleep, write_all
 from kvnode.redis.protocol.arguments import integer_or_none
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
@@ -63,12 +61,6 @@ RecordPlan = Callable[[Decision], Steps[Update | None]]
 """A `Plan` that gets the result of a read. It can run several times with the same one."""
 OnWon = Callable[[int], None]
 """Gets the timestamp of the version that Paxos has chosen."""
-
-
-class Guess(NamedTuple):
-    """The stored bytes that a plain read has just found. Paxos may not have chosen them."""
-
-    stored: bytes | None
 
 
 class Target(NamedTuple):
@@ -123,13 +115,9 @@ def holds(condition: Condition, stored: bytes | None) -> bool:
 
 
 def rewrite(
-    session: Session, target: Target, plan: Plan, on_won: OnWon | None = None,
-    guess: Guess | None = None,
-) -> Steps[bool]:  # fmt: skip
+    session: Session, target: Target, plan: Plan, on_won: OnWon | None = None
+) -> Steps[bool]:
     """Apply the update that `plan` computes from a key's latest value.
-
-    With a `guess`, the plan's requests run together with the read of that value. The plan's result
-    counts only if the guess was right.
 
     Returns:
         Whether `plan` asked for an update.
@@ -137,45 +125,15 @@ def rewrite(
     Raises:
         CommandError: `plan` raised it, the update failed, or its outcome is unknown.
     """
-    remembering, seen = _remembering(plan), None
-
-    def plan_ahead(stored: bytes | None) -> Steps[Decision | None]:
-        with suppress(CommandError):  # It is raised again if the guess was right.
-            yield from remembering(stored)
-        return None
-
-    def plan_record(seen: Decision) -> Steps[Update | None]:
-        return remembering(target.value_in(seen))
-
-    if guess is not None and _may_plan_ahead(session, target):
-        seen, _ = yield from together([read_latest(session, target), plan_ahead(guess.stored)])
-    return (yield from rewrite_record(session, target, plan_record, on_won, seen))
-
-
-def _may_plan_ahead(session: Session, target: Target) -> bool:
-    """Return whether `read_latest` should succeed, and find what a plain read has just found.
-
-    Otherwise a plan could often leave writes behind for an update that is never made.
-    """
-    node, terms = session.host.node, session.terms
-    topology = node.topology
-    keyspace = topology.keyspace(session.keyspace)
-    if keyspace is None or terms.r or terms.is_retry or session.caller.consistency:
-        return False
-    partition = partition_of(token(keyspace.name, target.key), topology.partition_bits)
-    replicas = topology.current_replicas(partition, keyspace.n)
-    is_healthy = all(map(node.coordinator.is_healthy, replicas))
-    return is_healthy and reads_see_all_writes(topology, keyspace)
+    remembering = _remembering(plan)
+    return rewrite_record(session, target, lambda seen: remembering(target.value_in(seen)), on_won)
 
 
 def rewrite_record(
-    session: Session, target: Target, plan: RecordPlan, on_won: OnWon | None = None,
-    seen: Decision | None = None,
-) -> Steps[bool]:  # fmt: skip
-    """Do what `rewrite` does, with a plan that also sees the key's version and expiry.
-
-    `seen` is the result of `read_latest`, if the caller has it already.
-    """
+    session: Session, target: Target, plan: RecordPlan, on_won: OnWon | None = None
+) -> Steps[bool]:
+    """Do what `rewrite` does, with a plan that also sees the key's version and expiry."""
+    seen: Decision | None = None
     deadline_us = now_us() + 1_000 * longest_wait_ms(session)
     backoff_s = _FIRST_BACKOFF_S
     while now_us() < deadline_us:
@@ -231,17 +189,12 @@ def _round_id(attempt: Attempt, number: int) -> bytes:
 
 def _remembering(plan: Plan) -> Plan:
     """Return a plan that runs again only for another value, because a run may write parts."""
-    last: tuple[bytes | None, Update | CommandError | None] | None = None
+    last: tuple[bytes | None, Update | None] | None = None
 
     def remembering(stored: bytes | None) -> Steps[Update | None]:
         nonlocal last
         if last is None or last[0] != stored:
-            try:
-                last = stored, (yield from plan(stored))
-            except CommandError as error:
-                last = stored, error
-        if isinstance(last[1], CommandError):
-            raise last[1]
+            last = stored, (yield from plan(stored))
         return last[1]
 
     return remembering

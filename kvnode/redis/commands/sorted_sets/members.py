@@ -38,7 +38,6 @@ from kvnode.redis.typed.zsets import writes
 from kvnode.redis.typed.zsets.layout import Scored, member_name, score_in, scored
 from kvnode.redis.typed.zsets.reads import IndexReader
 from kvnode.redis.values.access import for_writer
-from kvnode.redis.values.rewrites import Guess
 
 _PARSED_AT_ONCE: Final = 8_192
 """ZADD lets other connections run after parsing this many arguments. It must be even."""
@@ -210,7 +209,7 @@ def _add_if(
     def write(pair: Scored) -> Steps[tuple[float | None, float | None]]:
         key = TypedKey(session, name, KeyType.SORTED_SET, writes=True)
         nonlocal result
-        (found,) = yield from key.open([member_name(pair.member)])
+        yield from key.open([member_name(pair.member)])
         is_done, score = yield from writes.finish_earlier_rescore(
             key, pair.member, is_increment=b"INCR" in options
         )
@@ -218,8 +217,7 @@ def _add_if(
             result = pair.score if score is None else score
             return None if b"NX" in options else math.nan, result
         yield from key.renew()
-        guess = Guess(None if found is None else found.value)
-        return (yield from writes.rescore(key, pair.member, partial(decide, pair.score), guess))
+        return (yield from writes.rescore(key, pair.member, partial(decide, pair.score)))
 
     added = changed = 0
     for at, pair in enumerate(pairs):

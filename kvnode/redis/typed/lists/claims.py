@@ -187,16 +187,11 @@ def _reserve(home: HomeList, is_right: bool, count: int) -> Steps[list[tuple[byt
     return me.items or []
 
 
-def scanned_for(count: int) -> int:
-    """Return how many items a pop of `count` items reads at once."""
-    # One more item shows whether the stretch ends here, which saves the next pop a scan.
-    return min(count, REQUESTS_PER_STEP) + 1
-
-
 def _serve(home: HomeList, is_right: bool, takers: list[Taker]) -> Steps[None]:
     wanted = min(sum([each.count for each in takers]), REQUESTS_PER_STEP)
     with home.walk(is_right) as walk:
-        items = (yield from walk.next(scanned_for(wanted)))[:wanted]
+        # One more item shows whether the stretch ends here, which saves the next pop a scan.
+        items = (yield from walk.next(wanted + 1))[:wanted]
         for item in items:
             home.memory.begin_removal(item.name)
         if items:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -25,7 +25,7 @@ from kvnode.redis.state.list_entries import FIRST, LAST, after, offset_of
 from kvnode.redis.state.list_memory import ListMemory, Watch
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.blocking import announce
-from kvnode.redis.typed.keys import Member, Page, Span, TypedKey
+from kvnode.redis.typed.keys import Member, Span, TypedKey
 from kvnode.redis.typed.lists import passes
 from kvnode.redis.typed.summaries import SCANNED_MEMBERS, Inquiry
 from kvnode.redis.values.headers import header_write, retire
@@ -49,15 +49,6 @@ class Route(NamedTuple):
     skip: int
 
 
-class _EarlyPage(NamedTuple):
-    """The first page of a walk, which was read together with the header."""
-
-    span: Span
-    page: Page
-    watch: Watch
-    passed_ms: int
-
-
 class HomeList:
     """A list, as one command sees it at the list's home. `open` must run before any other step."""
 
@@ -75,7 +66,6 @@ class HomeList:
         self.key = self._new_key()
         self._keeps_its_time = bool(session.moment.at_ms) and not writes
         self._is_push = is_push
-        self._early: _EarlyPage | None = None
 
     # ---- opening ---------------------------------------------------------------------------
 
@@ -103,21 +93,6 @@ class HomeList:
             results = yield from self.key.open_with(reads)
             yield from self._update_memory(is_probe)
         return results
-
-    def open_at_end(self, is_right: bool, wanted: int, cleanup: ExitStack) -> Steps[None]:
-        """Do as `open`, and also read the first `wanted` items of a walk from one end.
-
-        They are read only if no other command is using the items. They stay usable until
-        `cleanup` is closed.
-        """
-        memory, passed_ms = self.memory, self.memory.passed_ms
-        stretch = memory.stretches.beyond(LAST if is_right else FIRST, is_right)
-        if stretch is None or not memory.is_counted or memory.in_flight or memory.watches:
-            yield from self.open()
-            return
-        span, watch = Span(FIRST, *stretch, is_right), cleanup.enter_context(memory.watch())
-        (result,) = yield from self.open([self.key.scan(span, wanted)])
-        self._early = _EarlyPage(span, self.key.page_in(result), watch, passed_ms)
 
     def count_alone(self) -> Steps[None]:
         """Use a memory of this command's own, because the list's own does not fit it.
@@ -242,15 +217,6 @@ class HomeList:
         """Return a walk over the items that the list has now, from its right end or `start`."""
         with self.memory.watch() as watch:
             yield Walk(self, watch, is_reverse, start)
-
-    def page(self, span: Span, limit: int, cursor: bytes) -> Steps[Page]:
-        """Return a page of a walk. It is the one of `open_at_end` if that is still current."""
-        early, self._early, memory = self._early, None, self.memory
-        if early is not None and early.span == span and not early.watch.changed:
-            has_had_pass = memory.passing is not None or memory.passed_ms != early.passed_ms
-            if not has_had_pass:
-                return early.page
-        return (yield from self.key.page(span, limit, cursor))
 
     def route(self, index: int, left: int, right: int) -> Steps[Route]:
         """Return the shortest walk to some consecutive items.
@@ -398,7 +364,7 @@ class Walk:
                 self._place = stretch[self._is_reverse]
             span, items, began_ms = self._span, list[Member](), home.host.wall_ms()
             while not items:
-                members, self._cursor = yield from home.page(span, limit, self._cursor)
+                members, self._cursor = yield from home.key.page(span, limit, self._cursor)
                 items = passes.items_among(home.session, memory, members, self._watch)
                 if items or not self._cursor:
                     break

@@ -284,9 +284,8 @@ def list_set(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
 
 
 def _open_for_pop(home: HomeList, arguments: list[bytes], cleanup: ExitStack) -> Steps[None]:
-    command, is_right, count = arguments[0], bool(arguments[1]), int(arguments[2])
-    yield from await_turn(cleanup.enter_context(home.turn_within_call(command)))
-    yield from home.open_at_end(is_right, claims.scanned_for(count), cleanup)
+    yield from await_turn(cleanup.enter_context(home.turn_within_call(arguments[0])))
+    yield from home.open()
 
 
 @_on_list(writes=True, repeatable=True, opening=_open_for_pop)
@@ -301,10 +300,9 @@ def list_pop(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
 
 
 def _open_for_pops(home: HomeList, arguments: list[bytes], cleanup: ExitStack) -> Steps[None]:
-    is_right, commands = bool(arguments[0]), arguments[1:]
-    for command in commands:  # A first attempt has no earlier one to wait for.
+    for command in arguments[1:]:  # A first attempt has no earlier one to wait for.
         cleanup.enter_context(home.turn_within_call(command))
-    yield from home.open_at_end(is_right, claims.scanned_for(len(commands)), cleanup)
+    yield from home.open()
 
 
 @_on_list(writes=True, opening=_open_for_pops)

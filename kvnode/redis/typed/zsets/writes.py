@@ -32,7 +32,6 @@ from kvnode.redis.typed.zsets.layout import (
 )
 from kvnode.redis.typed.zsets.reads import IndexReader, Selection
 from kvnode.redis.values.access import for_writer
-from kvnode.redis.values.rewrites import Guess
 from kvnode.redis.values.stored import Update
 from kvnode.runtime.clients.requests import Request
 from kvproto.formats.expiry import NEVER
@@ -154,7 +153,7 @@ def remove_selected(reader: IndexReader, selection: Selection) -> Steps[int]:
 
 
 def rescore(
-    key: TypedKey, member: bytes, decide: Rescore, guess: Guess | None = None
+    key: TypedKey, member: bytes, decide: Rescore
 ) -> Steps[tuple[float | None, float | None]]:
     """Change or remove one member by a conditional write. Return its scores before and after.
 
@@ -162,7 +161,6 @@ def rescore(
         key: Opened for writing.
         member: The member.
         decide: It runs again after a conflict.
-        guess: The member's value, if the command has just read it.
 
     Raises:
         CommandError: `decide` raised it, the write failed, or its outcome is unknown.
@@ -185,7 +183,7 @@ def rescore(
         yield from write_all([key.writing(entry, b"", key.stamp)])
         return Update(value, NEVER)
 
-    if not (yield from key.rewrite(name, plan, versions.append, guess)):
+    if not (yield from key.rewrite(name, plan, versions.append)):
         return before, after
     # Paxos has chosen the member's timestamp. Its index entry must get that one too, or a delete
     # with a timestamp between the two would remove only the index entry.

@@ -2,19 +2,14 @@
 
 import dataclasses
 
-import pytest
-
 from kvnode.core.typed_keys import MEMBER_MARK, KeyType
 from kvnode.redis.procedures.steps import sleep
-from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import node_session
 from kvnode.redis.typed.keys import TypedKey
 from kvnode.redis.typed.sweeps import check, sweep
 from kvnode.redis.typed.zsets import bounds
 from kvnode.redis.typed.zsets.layout import INDEX, Scored, member_name
-from kvnode.redis.typed.zsets.writes import rescore
 from kvnode.redis.values.headers import member_scan
-from kvnode.redis.values.rewrites import Guess
 from kvnode.runtime.clients.requests import Read, ScanRequest
 from tests.unit.redis.builders import on_a_node
 from tests.unit.redis.typed.builders import run_job, stored_header, stored_members
@@ -63,19 +58,6 @@ async def test_every_change_leaves_one_index_entry_for_each_member(site):
     await site.connect().pipeline(*lines)
     expected = [Scored(1, b"a"), Scored(4, b"d"), Scored(9, b"b")]
     assert await index_of(site) == [each.entry for each in expected]
-
-
-@pytest.mark.parametrize("guessed", [None, 7, -1])
-async def test_a_wrong_guess_of_the_score_affects_neither_the_member_nor_the_index(site, guessed):
-    def add_one(score):
-        if score == -1:
-            raise CommandError("this score cannot be raised")
-        return (score or 0) + 1
-
-    await site.connect()("ZADD", "k", 2, "a")
-    guess = Guess(guessed and Scored(guessed, b"a").value)
-    assert await site.run_steps(rescore(await opened(site), b"a", add_one, guess)) == (2, 3)
-    assert await index_of(site) == [Scored(3, b"a").entry]
 
 
 async def test_a_reader_returns_a_moved_member_at_its_new_place_and_deletes_the_old_entry(site):
