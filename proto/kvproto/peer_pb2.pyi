@@ -356,7 +356,9 @@ class LatchBatch(_message.Message):
     def refused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The hash tree's leaves for the keys of the granted requests (kvnode.core.requests.quorum.own_copy), in columns."""
+        """The hash tree's leaves for the keys of the granted requests (kvnode.core.requests.quorum.own_copy), in columns.
+        A leaf of 0 means that the replica's records do not count.
+        """
 
     @_builtins.property
     def leaves(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...

@@ -71,7 +71,9 @@ class CommandAttempts:
         """By stream, keyspace and key, the claims whose confirmation has yet to be sent."""
         self._confirmations: set[asyncio.Task[None]] = set()
 
-    def addresses(self, keyspace: str, key: bytes, commands: Sequence[Sequence[bytes]] = ()) -> list[str]:
+    def addresses(
+        self, keyspace: str, key: bytes, commands: Sequence[Sequence[bytes]] = ()
+    ) -> list[str]:
         """Return the nodes in a key's order of preference, but those that are failing last.
 
         Another replica comes first if `commands` can join a message to it. The commands on a key
