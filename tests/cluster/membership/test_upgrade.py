@@ -826,6 +826,22 @@ def test_redis_commands_are_correct_during_an_upgrade_from_0_3_0_and_isolated_af
     assert_no_node_crashed(nodes)
 
 
+def test_commands_stay_isolated_while_only_some_nodes_compare_leaves(released: Released) -> None:
+    nodes = released("0.7.0")
+    for upgraded in ("n1", "n3"):  # The other nodes take their latches at n1.
+        upgrade(nodes, upgraded)
+        with ExitStack() as stack:
+            addresses = [nodes.node(name).address for name in nodes.ids]
+            clients = [stack.enter_context(RespClient(each)) for each in addresses]
+            for member in range(100):
+                for redis in clients:
+                    redis.socket.sendall(packed("SADD", f"winners {upgraded}", member))
+                assert sorted(redis.receive() for redis in clients) == [0, 0, 1], member
+                clients[member % 3]("HSET", "cart", "figs", member)
+                assert {redis("HGET", "cart", "figs") for redis in clients} == {b"%d" % member}
+    assert_no_node_crashed(nodes)
+
+
 @pytest.mark.long
 def test_isolation_can_be_turned_off_only_without_nodes_of_0_3_0(
     released: Released, tmp_path: Path

@@ -1,5 +1,7 @@
 """When a pipeline of commands is sent to another node, and which error it ends with."""
 
+import asyncio
+
 import pytest
 
 import kvclient
@@ -51,6 +53,36 @@ def test_a_command_that_must_not_run_twice_is_not_repeated(command, first):
 )
 def test_reads_and_the_writes_that_cannot_be_applied_twice_are_repeated(command, first):
     assert run([command], first, [ONE]) == ([1], [0, 1])
+
+
+@pytest.mark.parametrize(
+    ("command", "node"),
+    [
+        ("HGET other f", 1),
+        ("HSET other f v", 1),
+        ("HGET busy f", 0),
+        ("HINCRBY other f 1", 0),
+        ("HSETNX other f v", 0),
+        ("LLEN other", 0),
+        ("RPUSH other v", 0),
+    ],
+)
+def test_a_command_joins_a_message_to_another_replica_unless_it_needs_the_first(command, node):
+    nodes = [Node([ONE]), Node([ONE])]
+
+    async def test(connection):
+        streams = connection.commands.streams
+        for address in "01":
+            await streams.stream_to(address).require_response(connection.time() + 1)
+        queued = request_of("default", [["HGET", "busy", "f"]])
+        answer = streams.stream_to("1").attempt(queued, connection.time() + 1, key=b"busy")
+        await connection.run(command)
+        await answer
+        await asyncio.sleep(0)
+        assert not streams.keys_in_use
+
+    on_nodes(nodes, test)
+    assert [len(each.requests) for each in nodes] == [1 - node, 1 + node]
 
 
 def test_an_idempotent_write_is_not_repeated_if_its_reply_must_be_exact():
