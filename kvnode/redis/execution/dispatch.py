@@ -55,7 +55,7 @@ from kvnode.redis.state.shared_calls import ALONE
 from kvnode.redis.state.watch import Watch
 from kvnode.redis.values.headers import retire_if_empty
 from kvnode.redis.values.latching import release_latches, take_latches
-from kvnode.redis.values.own_reads import with_own_reads
+from kvnode.redis.values.matches import with_matches
 from kvnode.redis.values.wholes import as_whole, new_moment
 
 ARGUMENTS_MAX = 250_000
@@ -200,7 +200,7 @@ class Wave:
                     share = None
                 try:
                     reads = stages is not None or first.order is not _PUT
-                    yield from take_latches(session, {session.keyspace: latches}, reads=reads)
+                    yield from take_latches(session, {session.keyspace: latches}, compares=reads)
                 except CommandError as error:
                     self.calls = [_refused(session, call, error, began_ns) for call in self.calls]
                 self._waited_ns = monotonic_ns() - began_ns
@@ -406,11 +406,11 @@ def _run_call(
                 reply = handler(session, call.arguments)
                 if type(reply) is GeneratorType:
                     is_get = session.whole is None and call.order is _READ
-                    reply = yield from with_own_reads(session, reply) if is_get else reply
+                    reply = yield from with_matches(session, reply) if is_get else reply
             except WrongType:
                 reply = yield from _run_again(session, call, handler)
         else:
-            reply = yield from with_own_reads(session, _begin_whole(session, call, handler))
+            reply = yield from with_matches(session, _begin_whole(session, call, handler))
         if memory is not None and call.order is _READ:
             memory.hold(size_of_reply(reply))  # The reply waits for the rest of its wave.
     except Postponed:

@@ -242,7 +242,7 @@ class HeldLatches:
     is_alone: bool = False
     """Whether the wave has only one command."""
     matches: dict[tuple[str, int], LeafMatch] = field(default_factory=dict)
-    """By keyspace and prefix, the keys that may be read here (kvnode.redis.values.own_reads)."""
+    """By keyspace and prefix, the keys that may be read here (kvnode.redis.values.matches)."""
 
 
 @dataclass(slots=True)

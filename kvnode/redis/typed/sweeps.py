@@ -164,7 +164,7 @@ def _corrected(session: Session, key: bytes, header: Header, cutoff_ms: int) -> 
         return header
     # No member may be added between this last look and the header's write.
     modes = modes_of_keys(session.keyspace, [key], is_read_only=True)
-    yield from take_latches(session, {session.keyspace: modes})
+    yield from take_latches(session, {session.keyspace: modes}, compares=False)
     if (yield from has_members(session, key, key_type, watermark)):
         return header
     return header.retire(session.host.clock.tick(session.host.wall_ms()), cutoff_ms)

@@ -31,10 +31,10 @@ goes on without the latch.
 """
 
 
-def take_latches(session: Session, wanted: Wanted, *, reads: bool = True) -> Steps[None]:
+def take_latches(session: Session, wanted: Wanted, *, compares: bool = True) -> Steps[None]:
     """Take those of the latches that the session has not requested yet.
 
-    `reads` says whether the command may read its keys, and so has a use for matches.
+    `compares` says whether the command has a use for matches (kvnode.redis.values.matches).
 
     Raises:
         CommandError: The session's first latches stayed busy for too long.
@@ -42,7 +42,7 @@ def take_latches(session: Session, wanted: Wanted, *, reads: bool = True) -> Ste
     if session.latches.holds:
         is_granted = yield from request_latches(session, wanted, LATE_WAIT_MS)
         session.host.totals.skipped_latches += not is_granted
-    elif hold := _acquire(session, wanted, reads):
+    elif hold := _acquire(session, wanted, compares=compares):
         if not hold.is_granted:
             yield LatchWait(hold, longest_wait_ms(session))
         if not hold.is_granted:
@@ -59,7 +59,7 @@ def request_latches(session: Session, wanted: Wanted, timeout_ms: int) -> Steps[
         keyspace: {name: mode for name, mode in modes.items() if name not in names}
         for keyspace, modes in wanted.items()
     }
-    if (hold := _acquire(session, wanted, reads=True)) is None:
+    if (hold := _acquire(session, wanted, compares=True)) is None:
         return True
     if not hold.is_granted:
         yield LatchWait(hold, timeout_ms)
@@ -79,12 +79,12 @@ def compare_again(session: Session, keys: Iterable[tuple[str, int]]) -> Steps[No
     yield from request_latches(session, wanted, LATE_WAIT_MS)
 
 
-def _acquire(session: Session, wanted: Wanted, reads: bool) -> Hold | None:
+def _acquire(session: Session, wanted: Wanted, *, compares: bool) -> Hold | None:
     """Begin to take latches for the session, unless there are none."""
     if not any(wanted.values()):
         return None
     held = session.latches
-    hold = session.host.node.latches.acquire(wanted, overtakes=bool(held.holds), compares=reads)
+    hold = session.host.node.latches.acquire(wanted, overtakes=bool(held.holds), compares=compares)
     held.holds.append(hold)
     held.names.update(*wanted.values())
     return hold

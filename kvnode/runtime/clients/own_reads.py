@@ -19,7 +19,7 @@ from kvnode.core.constants import SLICE_STEP, TURN_BYTES
 from kvnode.core.messages.events import ClientGet, GetResult, Result, SessionId
 from kvnode.core.messages.scans import ClientList, ListResult
 from kvnode.core.node import Node
-from kvnode.core.requests.quorum.own_reads import is_member_scan, own_page, own_result
+from kvnode.core.requests.quorum.own_results import is_member_scan, own_page, own_result
 from kvnode.runtime.pump import Pump
 from kvnode.storage.port import Engine, ReadFailure, StorageError
 

@@ -3,7 +3,7 @@
 from kvnode.core.base.leaf_match import ChangeLog
 from kvnode.core.replica.hash_trees import HashTrees
 from kvnode.core.requests.latches.requester import Latches
-from kvnode.core.requests.quorum import own_reads
+from kvnode.core.requests.quorum import own_results
 from kvnode.core.requests.quorum.own_copy import OwnCopy
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed import homes
@@ -98,4 +98,4 @@ def _early_leaf():
 @mutant("one replica decides a conflict", breaks=INVARIANT)
 def _siblings():
     """A command resolves siblings by the votes that its own replica knows."""
-    return [(own_reads, "has_siblings", lambda _: False)]
+    return [(own_results, "has_siblings", lambda _: False)]

@@ -52,12 +52,12 @@ class OwnCopy:
         """
         topology, head = self._replica.topology, prefix.to_bytes(PREFIX_BYTES)
         keyspace, epoch = topology.keyspace(name), topology.epoch
-        if keyspace is None or not self._is_durable(head):
-            return 0
-        if not self._counts(head + _FIRST, head + _BEHIND, keyspace, epoch):
+        if keyspace is None or not self._counts(head + _FIRST, head + _BEHIND, keyspace, epoch):
             return 0
         leaf = self._replica.trees.leaf_at(prefix << PREFIX_SHIFT, keyspace.copies)
-        return 0 if leaf is None else leaf ^ (epoch << _N_BITS | keyspace.copies)
+        if leaf is None or not self._is_durable(head):
+            return 0
+        return leaf ^ (epoch << _N_BITS | keyspace.copies)
 
     def is_equal(self, keyspace: str, prefix: int, leaf: int | None) -> bool:
         """Return whether a peer's leaf, if it has sent one, is the same as this replica's."""

@@ -21,7 +21,7 @@ from kvproto.formats.token import token
 T = TypeVar("T")
 
 
-def with_own_reads(session: Session, steps: Steps[T]) -> Steps[T]:
+def with_matches(session: Session, steps: Steps[T]) -> Steps[T]:
     """Run a command with the session's matches added to its reads, and count how it has read."""
     matches, sources = session.latches.matches, set[bool]()
 
