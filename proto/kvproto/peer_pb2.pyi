@@ -436,6 +436,8 @@ class HomeRequest(_message.Message):
     TTL_MS_FIELD_NUMBER: _builtins.int
     EXPIRES_MS_FIELD_NUMBER: _builtins.int
     ACCEPTS_LOSS_FIELD_NUMBER: _builtins.int
+    CALLER_FIELD_NUMBER: _builtins.int
+    LEAF_FIELD_NUMBER: _builtins.int
     procedure: _builtins.str
     keyspace: _builtins.str
     generation: _builtins.int
@@ -454,6 +456,9 @@ class HomeRequest(_message.Message):
     expires_ms: _builtins.int
     accepts_loss: _builtins.bool
     """The command only writes, so it takes a key that may have been lost for absent."""
+    caller: _builtins.int
+    """The calling node and its leaf for the key, if that has matched a peer's. Nodes before 0.8.0 ignore these."""
+    leaf: _builtins.int
     @_builtins.property
     def arguments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
@@ -473,10 +478,12 @@ class HomeRequest(_message.Message):
         ttl_ms: _builtins.int = ...,
         expires_ms: _builtins.int = ...,
         accepts_loss: _builtins.bool = ...,
+        caller: _builtins.int = ...,
+        leaf: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_loss", b"accepts_loss", "admitted", b"admitted", "arguments", b"arguments", "at_ms", b"at_ms", "expires_ms", b"expires_ms", "generation", b"generation", "key", b"key", "keyspace", b"keyspace", "must_finish", b"must_finish", "procedure", b"procedure", "r", b"r", "region", b"region", "ttl_ms", b"ttl_ms", "until", b"until"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_loss", b"accepts_loss", "admitted", b"admitted", "arguments", b"arguments", "at_ms", b"at_ms", "caller", b"caller", "expires_ms", b"expires_ms", "generation", b"generation", "key", b"key", "keyspace", b"keyspace", "leaf", b"leaf", "must_finish", b"must_finish", "procedure", b"procedure", "r", b"r", "region", b"region", "ttl_ms", b"ttl_ms", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

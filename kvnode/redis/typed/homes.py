@@ -33,6 +33,7 @@ from kvnode.redis.protocol.replies import CommandError, Reply, WrongType
 from kvnode.redis.state.session import Host, Session, node_session
 from kvnode.redis.state.terms import NO_TERMS, Allowance, Attempt, Terms
 from kvnode.redis.values.attempts import under_terms
+from kvnode.redis.values.matches import matched_leaf, with_callers_match
 from kvnode.redis.values.wholes import as_whole
 from kvnode.runtime.peers.calls import CALL_BYTES_MAX, OVERDUE, Respond
 from kvproto.formats.released_texts import Carrier, decode_reason, encode_message
@@ -154,7 +155,7 @@ def _call(
     generation: int,
 ) -> Steps[Reply]:  # fmt: skip
     """Run a procedure at the first of `homes` that accepts it."""
-    host, registered, request = session.host, PROCEDURES[procedure.__name__], b""
+    host, registered = session.host, PROCEDURES[procedure.__name__]
     region = session.scope().regions[0] if host.node.topology.is_multi_region else ""
     whole = session.whole
     must_finish = whole is not None and whole.must_finish
@@ -169,17 +170,10 @@ def _call(
                 home, moment = _home_session(host, session.keyspace, region), session.moment
                 home.terms = session.terms
                 return (yield from _run(home, registered, key, arguments, moment, must_finish))
-            request = request or _request(
-                session.keyspace,
-                generation,
-                key,
-                procedure,
-                arguments,
-                region,
-                session.moment,
-                must_finish,
-                session.terms,
-            )
+            request = _request(
+                session.keyspace, generation, key, procedure, arguments, region, session.moment,
+                must_finish, session.terms, (host.node.number, matched_leaf(session, key)),
+            )  # fmt: skip
             data = yield from host.neighbours.call(node, request, CALL_TIMEOUT_S)
             if not registered.reads:  # Its writes may not have reached this node yet.
                 session.latches.matches.clear()
@@ -281,13 +275,14 @@ def _name_of(host: Host, node: int) -> str:
 def _request(
     keyspace: str, generation: int, key: bytes, procedure: Procedure, arguments: list[bytes],
     region: str = "", moment: Moment = PRESENT, must_finish: bool = False,
-    terms: Terms = NO_TERMS,
+    terms: Terms = NO_TERMS, match: tuple[int, int] = (0, 0),
 ) -> bytes:  # fmt: skip
     request = HomeRequest(
         procedure=procedure.__name__, keyspace=keyspace, generation=generation, key=key,
         arguments=arguments, region=region, at_ms=moment.at_ms, admitted=moment.is_admitted,
         must_finish=must_finish, until=terms.until, r=terms.r, ttl_ms=terms.ttl_ms,
-        expires_ms=terms.expires_ms, accepts_loss=moment.accepts_loss,
+        expires_ms=terms.expires_ms, accepts_loss=moment.accepts_loss, caller=match[0],
+        leaf=match[1],
     ).SerializeToString()  # fmt: skip
     if len(request) > CALL_BYTES_MAX:
         raise CommandError(f"the arguments must be at most {CALL_BYTES_MAX:,} bytes in total")
@@ -363,6 +358,7 @@ def _serve(host: Host, request: HomeRequest, size: int, respond: Respond) -> Ste
         arguments, response = list(request.arguments), HomeResponse()
         key, moment = request.key, Moment(request.at_ms, request.admitted, request.accepts_loss)
         steps = _run(session, registered, key, arguments, moment, request.must_finish)
+        steps = with_callers_match(session, key, request.caller, request.leaf, steps)
         _encode((yield from under_terms(session, steps)), response.value)
         data = response.SerializeToString()
     except CommandError as error:

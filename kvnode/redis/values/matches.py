@@ -48,3 +48,26 @@ def with_matches(session: Session, steps: Steps[T]) -> Steps[T]:
     finally:
         if sources:
             session.host.totals.reading_commands[all(sources)] += 1
+
+
+def matched_leaf(session: Session, key: bytes) -> int:
+    """Return this node's leaf for a key if all its records still match, and otherwise 0."""
+    prefix = token(session.keyspace, key) >> PREFIX_SHIFT
+    match = session.latches.matches.get((session.keyspace, prefix))
+    if match is None or match.since != match.log.position:
+        return 0
+    return session.host.node.latches.own_copy.leaf(session.keyspace, prefix)
+
+
+def with_callers_match(
+    session: Session, key: bytes, caller: int, leaf: int, steps: Steps[T]
+) -> Steps[T]:
+    """Run a procedure at a key's home, with a match if its leaf is the caller's `matched_leaf`."""
+    own_copy, keyspace = session.host.node.latches.own_copy, session.keyspace
+    if not own_copy.is_equal(keyspace, prefix := token(keyspace, key) >> PREFIX_SHIFT, leaf):
+        return (yield from with_matches(session, steps))
+    session.latches.matches[keyspace, prefix] = own_copy.watch(prefix, caller)
+    try:
+        return (yield from with_matches(session, steps))
+    finally:
+        own_copy.unwatch(prefix)

@@ -77,7 +77,7 @@ from kvnode.runtime.clients.validation import (
 from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.tracing import Tracing
 from kvnode.runtime.watchdog import CheckPause, never_paused
-from kvproto.formats.conditional import Action
+from kvproto.formats.conditional import Action, Verdict
 from kvproto.formats.expiry import NEVER
 from kvproto.formats.reasons import Reason
 from kvproto.formats.timestamps import ms_of_hlc, should_restamp
@@ -336,7 +336,8 @@ class Execution:
             self.submit(repeats)
 
     def _report(self, position: int, response: Response) -> None:
-        if type(op := self._ops[position]) is ClientWrite:
+        is_unsuitable = type(response) is Decision and response.verdict is Verdict.UNSUITABLE
+        if type(op := self._ops[position]) is ClientWrite and not is_unsuitable:
             self._executor.on_written(op.key)
         self._on_response(position, response)
 

@@ -49,12 +49,23 @@ def test_command_requests_no_records_from_replicas_that_agree(stage, fill, lines
         assert stage.reply(stage.reader, *(each.format(KEY) for each in lines)) == reply
 
 
-def test_list_is_read_from_the_own_copy_at_its_home(stage):
-    stage.reader = stage.nodes[0]
-    stage.reply(stage.reader, f"RPUSH {KEY} a b")
+@pytest.mark.parametrize("place", range(3))
+def test_list_is_read_from_its_homes_copy_whichever_replica_gets_the_command(stage, place):
+    stage.reader, caller = stage.nodes[0], stage.nodes[place]
+    stage.reply(caller, f"RPUSH {KEY} a b")
     with stage.reads(own_copy=2):
-        assert stage.reply(stage.reader, f"RPUSH {KEY} c") == 3
-        assert stage.reply(stage.reader, f"LRANGE {KEY} 0 -1") == ["a", "b", "c"]
+        assert stage.reply(caller, f"RPUSH {KEY} c") == 3
+        assert stage.reply(caller, f"LRANGE {KEY} 0 -1") == ["a", "b", "c"]
+
+
+def test_home_that_has_missed_a_write_reads_a_quorum(stage):
+    home, _, caller = stage.nodes
+    stage.reader = home
+    stage.reply(caller, f"RPUSH {KEY} a")
+    stage.hold(is_update, targets=[home])
+    stage.reply(caller, f"DEL {KEY}")
+    with stage.reads(quorum=1):
+        assert stage.reply(caller, f"LRANGE {KEY} 0 -1") == []
 
 
 def test_own_copy_is_read_while_a_replica_is_down(stage):

@@ -42,10 +42,11 @@ class Cluster:
             reachable=(),
             slow_peers=self.slow,
         )
+        own_copy = SimpleNamespace(invalidate=lambda _: None, is_equal=lambda *_: False)
         node = SimpleNamespace(
             number=number, topology=ring, coordinator=coordinator, peer_levels=PeerLevels(number),
             replica=SimpleNamespace(space=SimpleNamespace(is_scarce=self.scarce.__contains__)),
-            latches=SimpleNamespace(own_copy=SimpleNamespace(invalidate=lambda _: None)),
+            latches=SimpleNamespace(own_copy=own_copy),
         )  # fmt: skip
         return SimpleNamespace(
             node=node, cluster=self, neighbours=self, limits=Limits(), served_calls=Load(),
