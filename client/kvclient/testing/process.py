@@ -67,13 +67,27 @@ def command_found() -> tuple[str, ...]:
     return (sys.executable, "-m", "kvnode.cli.main")
 
 
-def environment_for(node: NodeFiles, more: Mapping[str, str]) -> dict[str, str]:
+def environment_for(
+    node: NodeFiles, more: Mapping[str, str], program: str = sys.executable
+) -> dict[str, str]:
     """Return the environment for `node`: this process's environment, plus the variables in `more`.
 
     PYTHONPATH is set to this process's `sys.path`, so that kvnode also runs from a source checkout.
+    A `program` in another virtual environment is left to run the kvnode that is installed there.
     """
-    path = os.pathsep.join(str(Path(entry).resolve()) for entry in sys.path if entry)
-    return {**os.environ, "PYTHONPATH": path, FAULTS_VARIABLE: str(node.faults), **more}
+    environment = {**os.environ, FAULTS_VARIABLE: str(node.faults)}
+    if not _is_in_other_environment(program):
+        paths = (str(Path(entry).resolve()) for entry in sys.path if entry)
+        environment["PYTHONPATH"] = os.pathsep.join(paths)
+    return {**environment, **more}
+
+
+def _is_in_other_environment(program: str) -> bool:
+    found = Path(shutil.which(program) or program).absolute()
+    for root in (found.parent.parent, found.resolve().parent.parent):
+        if (root / "pyvenv.cfg").exists():
+            return not root.samefile(sys.prefix)
+    return False
 
 
 class NodeProcess:
@@ -106,7 +120,7 @@ class NodeProcess:
         self._is_exit_reported = False
         self._earlier_crashes: list[str] = []
         self._command = [*command]
-        self._environment = environment_for(files, environment)
+        self._environment = environment_for(files, environment, *command[:1])
         self._child: subprocess.Popen[bytes] | None = None
 
     @property

@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import venv
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -41,6 +42,17 @@ def test_node_that_never_ran_has_no_pid_or_exit_status(
     assert (one.pid, one.exit_status, one.wait()) == (None, None, True)
     with pytest.raises(KitError, match="n1 is not running"):
         one.signal(signal.SIGTERM)
+
+
+def test_program_in_another_virtual_environment_imports_its_own_packages(tmp_path, monkeypatch):
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+    venv.create(tmp_path / "other", symlinks=True)
+    finds_pytest = "import importlib.util as u, sys; sys.exit(bool(u.find_spec('pytest')))"
+    command = [str(tmp_path / "other/bin/python"), "-c", finds_pytest]
+    one = NodeProcess(make_folder(tmp_path / "data", [9])["n1"], command, {})
+    one.start()
+    assert one.wait()
+    assert one.exit_status == 0
 
 
 def test_node_whose_start_is_interrupted_can_still_be_killed(made, tmp_path, monkeypatch):
