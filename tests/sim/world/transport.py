@@ -133,8 +133,7 @@ class SendQueue:
     def force_frame(self, *, at_once: bool = False) -> None:
         """Send a frame without messages."""
         stream, link = self._stream, self._link
-        if not link.is_bulk and link._peer.latches.is_due:
-            stream.dialled_by.send_frame(stream, 0, link.encode([]), is_reliable=True)
+        if stream.dialled_by.send_latches(stream, link):
             return
         # Calls to a key's home use the bulk stream, and rely on TCP to arrive at most once.
         has_calls = link.is_bulk and stream.dialled_by.host.redis is not None
@@ -454,6 +453,7 @@ class Transport:
 
     def send_requests(self, stream: Stream, link: Link, messages: Sequence[PeerMessage]) -> None:
         """Encode a link's requests, and send them on its stream."""
+        self.send_latches(stream, link)
         for message in messages:
             if type(message) is MemberStatus:
                 self._world.votes.on_status(self._local.number, message)
@@ -461,6 +461,15 @@ class Transport:
             if unheld := self._unheld(stream.way.there, batch.messages):
                 is_once = any(map(_is_first_attempt, unheld))
                 self.send_frame(stream, 2 * link.is_bulk, link.encode(unheld), is_once=is_once)
+
+    def send_latches(self, stream: Stream, link: Link) -> bool:
+        """Send a link's waiting latch messages, and return whether there were any.
+
+        They must not join the next frame, because that may be lost or overtake others.
+        """
+        if is_due := not link.is_bulk and link._peer.latches.is_due:
+            self.send_frame(stream, 0, link.encode([]), is_reliable=True)
+        return is_due
 
     def note_ballots(self, boxes: Mapping[NodeNumber, Sequence[PeerMessage]]) -> None:
         """Pass the ballots that are sent together on open streams to the consensus checks."""
@@ -599,6 +608,7 @@ class Transport:
                 continue
             answer = there.on_plain_beat(accepted, header)
             if self.host.is_paused or answer.epoch != header.epoch:
+                self.send_latches(stream, peer.link)
                 frame = self._beat_frame(peer, number)
                 there.host.take(there, there.on_request_frame, stream, False, frame)
                 continue
