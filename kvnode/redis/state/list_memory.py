@@ -142,6 +142,8 @@ class ListMemory:
     """Whether the length may be wrong, so that the next pass should come soon."""
     may_lack_pushes: bool = False
     """Whether a push took the list over, and so may have overlapped with another home's pushes."""
+    is_takeover_unwritten: bool = False
+    """Whether this home has failed to raise `created`, so that another may still serve the list."""
     has_found_item: bool = False
     """Whether the running pass has found an item."""
     passing: asyncio.Event | None = None

@@ -118,6 +118,11 @@ class HomeList:
         if is_foreign and not passes.has_just_had_long_pass(memory, key.now_ms):
             memory.may_lack_pushes |= self._is_push
             yield from self._take_over(is_probe)
+        elif memory.is_takeover_unwritten and key.has_type and not is_probe:
+            is_written = yield from self._write_takeover()
+            if is_written:  # While writes fail, a pass for each command would be wasted.
+                memory.may_lack_pushes |= self._is_push
+                memory.invalidate()
         if memory.may_lack_pushes and not self._is_push:
             memory.may_lack_pushes, memory.is_suspect = False, True
             if not passes.is_large(memory):
@@ -169,17 +174,23 @@ class HomeList:
         if not key.has_type:
             memory.created = key.header.created  # Another home would have to create the key.
         elif not is_probe:
-            before = memory.created
-            memory.created = key.header.created + self.host.random.randint(1, _MARK_TICKS)
-            key.header = key.header._replace(created=memory.created)
-            write = header_write(self.session, key.key, key.header)
-            try:
-                yield from execute(write._replace(generation=memory.generation))
-            except CommandError as error:
-                # After any other failure, the previous home relies on its passes.
-                if error.reason is Reason.ATTEMPT_EXPIRED:
-                    memory.created = before  # The next command takes the list over again.
-                    raise
+            yield from self._write_takeover()
+
+    def _write_takeover(self) -> Steps[bool]:
+        """Raise the header's `created`, and return whether that was written."""
+        key, memory = self.key, self.memory
+        memory.created = key.header.created + self.host.random.randint(1, _MARK_TICKS)
+        key.header = key.header._replace(created=memory.created)
+        write = header_write(self.session, key.key, key.header)
+        memory.is_takeover_unwritten = False
+        try:
+            yield from execute(write._replace(generation=memory.generation))
+        except CommandError as error:
+            memory.is_takeover_unwritten = True
+            if error.reason is Reason.ATTEMPT_EXPIRED:
+                raise
+            return False
+        return True
 
     def _await_count(self, is_probe: bool) -> Steps[None]:
         memory = self.memory

@@ -472,6 +472,25 @@ def test_a_returning_home_notices_that_another_has_served_the_list(no_passes, mo
     on_a_node(test)
 
 
+async def test_a_home_whose_takeover_was_not_written_sees_the_old_homes_later_changes(
+    site, no_passes, monkeypatch
+):
+    def refuse(_):
+        raise CommandError("write quorum not met", "UNCERTAIN")
+
+    redis, host = site.connect(), site.redis.host
+    await redis("RPUSH", "k", "a", "b")
+    old = await replace_home(site)
+    with monkeypatch.context() as patch:
+        patch.setattr("kvnode.redis.typed.lists.home.execute", refuse)
+        assert await redis.pipeline("LLEN k", "LRANGE k 0 -1") == [2, [b"a", b"b"]]
+    new, host.lists = await replace_home(site), old
+    assert await redis.pipeline("LPOP k", "RPUSH k c d") == [b"a", 3]
+    await replace_home(site)
+    host.lists = new
+    assert await redis.pipeline("LLEN k", "LRANGE k 0 -1") == [3, [b"b", b"c", b"d"]]
+
+
 @pytest.mark.parametrize(
     ("command", "expected"), [("LLEN k", 3), ("LRANGE k 0 -1", [b"a", b"b", b"c"])]
 )
