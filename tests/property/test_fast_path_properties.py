@@ -35,7 +35,7 @@ from kvnode.core.versions.record import (
 )
 from kvnode.core.writes.operation import Site
 from kvproto.formats import parts
-from tests.support.core.c_writes import c_accept, c_put, needs_c
+from tests.support.core.c_writes import General, c_accept, c_put, needs_c
 from tests.unit.core.builders import (
     DEFAULT,
     KEY,
@@ -50,13 +50,6 @@ from tests.unit.core.builders import (
 )
 
 pytestmark = pytest.mark.slow
-
-
-class General(Replica):
-    """A replica that always decodes its records."""
-
-    def _may_skip_decoding(self, key: StorageKey) -> bool:
-        return False
 
 
 class Precomputing(Replica):

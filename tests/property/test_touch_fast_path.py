@@ -25,8 +25,7 @@ from kvnode.core.versions.types.header import Header
 from kvnode.core.writes.operation import InvalidWrite, RemoteRecord, WriteOutcome
 from kvnode.core.writes.touch import Touch
 from kvnode.core.writes.writer_context import writer_context
-from tests.property.test_fast_path_properties import General
-from tests.support.core.c_writes import needs_c
+from tests.support.core.c_writes import General, needs_c
 from tests.support.core.increments import increment
 from tests.unit.core.builders import (
     KEY,

@@ -105,7 +105,7 @@ def _unproven_answers_direct_read() -> Sequence[Place]:
     """A replica answers a client's direct read as authoritative even if it may be missing
     acknowledged writes.
     """
-    return [(DirectReader, "_is_authoritative", lambda self, key, keyspace, epoch: True)]
+    return [(DirectReader, "is_authoritative", lambda *_: True)]
 
 
 # ---- turns ---------------------------------------------------------------------------------------

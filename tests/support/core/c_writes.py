@@ -9,8 +9,10 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX, COUNTER_WRITERS_KEPT
+from kvnode.core.keys import StorageKey
 from kvnode.core.replica import replica
 from kvnode.core.replica.leaves import fingerprint
+from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.tombstones import due_time
 from kvnode.core.versions.duplicates import drop_duplicates
 from kvnode.core.versions.dvvset import EMPTY, Vote, with_vote
@@ -76,3 +78,10 @@ def _compare(found, key, stored, expected):
     before = fingerprint(key, stored) if stored else 0
     after = fingerprint(key, data)
     assert found == (data, *version.dot, version.timestamp, before, after, is_permanent)
+
+
+class General(Replica):
+    """A replica that always decodes its records."""
+
+    def _may_skip_decoding(self, key: StorageKey) -> bool:
+        return False
