@@ -8,7 +8,8 @@ from kvnode.core.constants import VOTES_MAX
 from kvnode.core.versions import context as contexts
 from kvnode.core.versions.dvvset import Context, Dot
 from kvnode.core.versions.layout import HEAD, VOTE, VOTE_HEAD, metadata_end
-from kvnode.core.versions.record import DamagedRecord, encode, verify
+from kvnode.core.versions.record import DamagedRecord, decode, encode, verify
+from kvnode.core.versions.touch_note import TouchNote, with_note
 from kvnode.runtime.clients.request_codec import decode_failure
 from kvproto import kv_pb2
 from kvproto.text.address import read_address
@@ -16,7 +17,7 @@ from kvproto.transport.frames import END_STREAM, PREFACE, Kind, ProtocolError, f
 from kvproto.transport.http2 import Connection
 from tests.soak.fuzz.targets.record import resealed
 from tests.support.core.c_writes import c_accept, c_put, needs_c
-from tests.unit.core.builders import CLUSTER_KEY, KEY, put, record, version
+from tests.unit.core.builders import CLUSTER_KEY, KEY, dot, put, record, stamp, version, write_id
 from tests.unit.runtime.builders import validator
 
 MESSAGE = b"\0\0\0\0\x01x"
@@ -92,3 +93,14 @@ def test_c_declines_a_context_that_lists_an_actor_twice():
     sent[HEAD.size + 16] = 1
     sent = resealed(KEY, bytes(sent))
     assert c_accept(KEY, held, sent, 1) is None
+
+
+@needs_c
+def test_a_retried_put_that_was_touched_meanwhile_keeps_the_votes_of_the_replica():
+    held = encode(KEY, record(version("a1"), votes=((3, "a1"),)))
+    note = with_note(b"", TouchNote(*dot("a1"), stamp(3)))
+    touched = version("a2", b"a1", write_id=write_id("a1"), extension=note)
+    sent = encode(KEY, record(touched, votes=((1, "a2"),)))
+    assert c_accept(KEY, held, sent, 2) is None
+    repaired = decode(KEY, c_accept(KEY, held, sent, None))
+    assert repaired == record(touched, votes=((1, "a2"), (3, "a2")))

@@ -282,7 +282,8 @@ static PyObject *accept_typed(PyObject *const *args, uint8_t type, size_t kept) 
     if (args[1] != Py_None) {
         if (!bytes_of(args[1], &stored_bytes)) return NULL;
         if (!parse_single(key, stored_bytes, limit, &held) || !has_seen(&sent, &held)) return none();
-        if (held.type != type || (is_repair && !renews(&sent, &held))) return none();
+        /* A touched version inherits the stored votes, which are merged here only for a repair. */
+        if (held.type != type || (is_repair ? !renews(&sent, &held) : is_touched(&sent))) return none();
         if (type && !(is_counter(&held) && has_grown(value_of(&sent), value_of(&held)))) return none();
         Bytes parts[] = {{held.all.at, held.end}, key};
         before = hash_of(TREE_SEED, parts, 2);

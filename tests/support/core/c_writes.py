@@ -16,7 +16,7 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.tombstones import due_time
 from kvnode.core.versions.duplicates import drop_duplicates
 from kvnode.core.versions.dvvset import EMPTY, Vote, with_vote
-from kvnode.core.versions.merge import accept
+from kvnode.core.versions.merge import accept, sync
 from kvnode.core.versions.record import HAS_EXTENSION, decode, encode
 from kvnode.core.versions.types.table import visible
 from kvnode.core.writes.operation import Site
@@ -54,7 +54,7 @@ def c_increment(write, stored, dot, voter, now_ms):
 
 def c_accept(key, stored, sent, voter):
     """Return the record that the C extension computes for a replicated write, or None if it leaves
-    that write to Python.
+    that write to Python. A repair has no `voter`.
     """
     given = key, stored, sent, voter, CONTEXT_ENTRIES_MAX
     found = replica._accept_encoded(*given) or replica._accept_count(*given, COUNTER_WRITERS_KEPT)
@@ -62,7 +62,10 @@ def c_accept(key, stored, sent, voter):
         return None
     mine, theirs = decode(key, stored) if stored else EMPTY, decode(key, sent)
     dot = theirs.versions[0].dot
-    merged = with_vote(accept(mine, theirs, dot), Vote(voter, dot))
+    if voter is None:
+        merged = sync(mine, theirs)
+    else:
+        merged = with_vote(accept(mine, theirs, dot), Vote(voter, dot))
     _compare(found, key, stored, drop_duplicates(merged, mine, theirs))
     return found[0]
 

@@ -23,10 +23,11 @@ from kvnode.core.versions.dvvset import Context, Dot
 from kvnode.core.versions.dvvset import check as check_invariants
 from kvnode.core.versions.layout import CHECKSUMMED, META, VOTE, VOTE_HEAD, metadata_end
 from kvnode.core.versions.record import DamagedRecord
+from kvnode.core.versions.touch_note import TouchNote, with_note
 from kvnode.core.versions.types.counter import COUNTER, CounterBase, CounterState, WriterTotal
 from tests.soak.fuzz.inputs import fields, joined
 from tests.support.core.c_writes import c_accept, c_put
-from tests.unit.core.builders import KEY, put, record, stamp, tombstone, version, write_id
+from tests.unit.core.builders import KEY, dot, put, record, stamp, tombstone, version, write_id
 
 _PUT = struct.Struct("<16sQQBQQI")
 """Write id, timestamp, expiry, flags, actor, counter and owner; then context pairs."""
@@ -40,15 +41,18 @@ def seeds():
     many_votes = tuple((owner, "a2") for owner in range(10, 10 + VOTES_MAX))
     count = CounterState().add(1, WriterTotal(1, 5)).put(CounterBase(1, bytes(16), b"7"))
     counts = {"a1": count, "a2": count.add(2, WriterTotal(1, 1))}
+    touched = with_note(memory, TouchNote(*dot("a1"), stamp(3)))
+    renewed = version("a2", b"a1", write_id=write_id("a1"), extension=touched, expires_ms=77)
     states = [
         record(version("a1", extension=memory), votes=((1, "a1"),)),
+        record(renewed, votes=((2, "a2"),)),
         record(version("a2", expires_ms=77), votes=((1, "a2"), (3, "a2"))),
         record(tombstone("a3", 5), seen=Context({1: 3, 2: 1, 3: 9})),
         record(version("a1"), version("b1"), votes=((2, "b1"),)),
         record(version("a2"), votes=many_votes),
         *(
-            record(version(dot, COUNTER.encode(each), type_tag=COUNTER.tag, is_explicit=True))
-            for dot, each in counts.items()
+            record(version(name, COUNTER.encode(each), type_tag=COUNTER.tag, is_explicit=True))
+            for name, each in counts.items()
         ),
     ]
     encoded = [b"", *(records.encode(KEY, state) for state in states)]
@@ -105,14 +109,15 @@ def _check_writing(key, held, sent, request):
         request.ljust(_PUT.size, b"\0")
     )
     # C must survive any input, and must agree with Python on the records that nodes can create.
-    accepted = replica._accept_encoded(key, held, sent, owner, CONTEXT_ENTRIES_MAX)
-    accepted = accepted or replica._accept_count(key, held, sent, owner, CONTEXT_ENTRIES_MAX, 8)
-    accepted = accepted or replica._accept_encoded(key, held, sent, None, CONTEXT_ENTRIES_MAX)
-    accepted = accepted or records.compiled("apply_touch")(
-        key, held or sent, sent, timestamp, expires, 0, actor, counter, CONTEXT_ENTRIES_MAX
-    )
-    if accepted is not None:
-        records._check_head(key, accepted[0])
+    limit, touch = CONTEXT_ENTRIES_MAX, records.compiled("apply_touch")
+    for accepted in (
+        replica._accept_encoded(key, held, sent, owner, limit),
+        replica._accept_count(key, held, sent, owner, limit, 8),
+        replica._accept_encoded(key, held, sent, None, limit),
+        touch(key, sent, held or sent, timestamp, expires, 0, actor, counter, limit),
+    ):
+        if accepted is not None:
+            records._check_head(key, accepted[0])
     pairs = request[_PUT.size :][: _PAIR.size * CONTEXT_ENTRIES_MAX]
     seen = dict(_PAIR.iter_unpack(pairs[: len(pairs) - len(pairs) % _PAIR.size]))
     write = put(
@@ -124,6 +129,7 @@ def _check_writing(key, held, sent, request):
         return
     if _is_canonical(key, sent):
         c_accept(key, held, sent, owner)
+        c_accept(key, held, sent, None)
     known = records.decode(key, held).context.vector if held else {}
     if counter > max(seen.get(actor, 0), known.get(actor, 0)):  # No dot is issued twice.
         c_put(write, held, Dot(actor, counter), owner)
