@@ -104,3 +104,15 @@ def test_a_retried_put_that_was_touched_meanwhile_keeps_the_votes_of_the_replica
     assert c_accept(KEY, held, sent, 2) is None
     repaired = decode(KEY, c_accept(KEY, held, sent, None))
     assert repaired == record(touched, votes=((1, "a2"), (3, "a2")))
+
+
+def test_c_declines_a_version_whose_counter_is_zero():
+    assert c_accept(KEY, None, encode(KEY, record(version("a0"), seen=Context({1: 1}))), 1) is None
+
+
+def test_c_declines_a_touch_note_that_is_cut_short():
+    note = with_note(b"", TouchNote(*dot("a1"), stamp(3)))
+    touched = version("a2", b"a1", write_id=write_id("a1"), extension=note[:-1])
+    sent = encode(KEY, record(touched))
+    assert c_accept(KEY, None, sent, 1) is None
+    assert c_accept(KEY, encode(KEY, record(version("a1"))), sent, None) is None

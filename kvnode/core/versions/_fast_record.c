@@ -226,7 +226,7 @@ static int is_ordered(const Single *single) {
 
 static int has_seen(const Single *sent, const Single *held) {
     const uint8_t *pairs = held->all.at + HEAD;
-    if (!sent->counter || !is_ordered(sent) || !is_ordered(held)) return 0;
+    if (!is_ordered(sent) || !is_ordered(held)) return 0;
     for (size_t each = 0; each < held->entries; each++) {
         uint64_t actor = word(pairs + 16 * each), counter = word(pairs + 16 * each + 8);
         if (actor == sent->actor && counter >= sent->counter) return 0;
@@ -257,12 +257,13 @@ static int merge_votes(Bytes left, Bytes right, uint8_t *out) {
 }
 
 static int is_touched(const Single *single) {
-    return single->extra >= TOUCH_NOTE && single->all.at[single->payload] == TOUCH_TAG;
+    return single->extra && single->all.at[single->payload] == TOUCH_TAG;
 }
 
 /* Whether a version is a touched copy of another one's write (kvnode.core.versions.touch_note). */
 static int renews(const Single *copy, const Single *old) {
-    return is_touched(copy) && copy->timestamp == old->timestamp && !memcmp(id_of(copy), id_of(old), ID);
+    if (!is_touched(copy) || copy->extra < TOUCH_NOTE) return 0;
+    return copy->timestamp == old->timestamp && !memcmp(id_of(copy), id_of(old), ID);
 }
 
 /* Apply a write if both records have this type. `kept` concerns only counters. */
@@ -276,14 +277,15 @@ static PyObject *accept_typed(PyObject *const *args, uint8_t type, size_t kept) 
     if (PyErr_Occurred()) return NULL;
     if (is_repair && (type || args[1] == Py_None)) return none();
     if (!parse_single(key, sent_bytes, limit, &sent) || sent.type != type) return none();
-    if (type && !is_counter(&sent)) return none();
+    if (!sent.counter || (type && !is_counter(&sent))) return none();
+    /* A touched version inherits the stored votes, which are merged here only for a repair. */
+    if (!is_repair && is_touched(&sent)) return none();
     uint64_t before = 0;
     int permanent = type ? needs_no_cleanup(value_of(&sent), kept) : is_permanent(&sent);
     if (args[1] != Py_None) {
         if (!bytes_of(args[1], &stored_bytes)) return NULL;
         if (!parse_single(key, stored_bytes, limit, &held) || !has_seen(&sent, &held)) return none();
-        /* A touched version inherits the stored votes, which are merged here only for a repair. */
-        if (held.type != type || (is_repair ? !renews(&sent, &held) : is_touched(&sent))) return none();
+        if (held.type != type || (is_repair && !renews(&sent, &held))) return none();
         if (type && !(is_counter(&held) && has_grown(value_of(&sent), value_of(&held)))) return none();
         Bytes parts[] = {{held.all.at, held.end}, key};
         before = hash_of(TREE_SEED, parts, 2);
@@ -478,8 +480,8 @@ static PyObject *apply_touch(PyObject *module, PyObject *const *args, Py_ssize_t
     /* A note has the original version's actor and counter at byte 1, and the touch's timestamp at 17. */
     const uint8_t *old = held.all.at + held.payload;
     size_t old_note = is_touched(&held) ? TOUCH_NOTE : 0, listed = held.extra - old_note;
+    if (held.extra < old_note || listed > LIST_BYTES || (listed && old[old_note] != TAG)) return none();
     if ((old_note ? word(old + 17) : held.timestamp) >= stamp) return none();
-    if (listed > LIST_BYTES || (listed && old[old_note] != TAG)) return none();
     uint8_t extension[TOUCH_NOTE + LIST_BYTES] = {TOUCH_TAG}, votes[VOTE * VOTES];
     memcpy(extension + 1, old_note ? old + 1 : held.all.at + held.end - META, 16);
     memcpy(extension + 17, &stamp, 8); memcpy(extension + TOUCH_NOTE, old + old_note, listed);
