@@ -39,7 +39,7 @@ def load_read_times(folder: Path, recency: Recency, wall_ms: int) -> None:
     times = _little_endian(array("Q", table))
     if max(times) > wall_ms:  # A clock was wrong, and these keys would never be evicted.
         times = array("Q", (min(each, wall_ms) for each in times))
-    recency.times = times
+    recency.restore(times)
 
 
 def save_read_times(folder: Path, recency: Recency) -> None:

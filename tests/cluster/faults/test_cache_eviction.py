@@ -147,9 +147,9 @@ def test_an_orderly_restart_of_all_nodes_keeps_the_order_of_use(nodes):
         cache = db.keyspace("ordered")
         for some in (keys[:50], keys[50:]):
             cache.put_many(dict.fromkeys(some, bytes(VALUE_BYTES)))
+        db.wait_converged(WITHIN_S)
         for _ in range(2):  # The first reads can fall into the millisecond of the last write.
             cache.get_many(keys[:50])
-        db.wait_converged(WITHIN_S)
     nodes.kill(*nodes.ids, signal=signal.SIGTERM)
     nodes.start(*nodes.ids)
     with nodes.client(timeout=60) as db:

@@ -13,6 +13,8 @@ from __future__ import annotations
 from array import array
 from collections import deque
 from collections.abc import Iterable
+from heapq import nlargest
+from itertools import compress
 from zlib import crc32
 
 from kvnode.core.keys import StorageKey
@@ -43,6 +45,12 @@ class Recency:
     def read_ms(self, key: StorageKey) -> int:
         """Return when a key was last read, in ms since 1970, or 0 if no read is known."""
         return self.times[crc32(key) % SLOTS] if self.times else 0
+
+    def restore(self, times: array[int]) -> None:
+        """Adopt a saved table. Its latest reads go to the peers, which may have stopped first."""
+        self.times = times
+        latest = nlargest(_LATEST_READS, compress(range(SLOTS), times), key=times.__getitem__)
+        self._latest.extend(reversed(latest))
 
     def note(self, used: KeysUsed, wall_ms: int) -> None:
         """Record reads."""
