@@ -122,6 +122,7 @@ class _CommandStream(CallStream[_Response]):
         """The requests that have ended, and whose popped items are still claimed."""
         self._request_bytes = self._reply_bytes = self._held_bytes = 0
         self._allowance = Allowance()
+        self._has_read = False
         self._why_sent_away = ""
         self._leave_timer: asyncio.TimerHandle | None = None
 
@@ -146,7 +147,8 @@ class _CommandStream(CallStream[_Response]):
 
     def on_resumed(self) -> None:
         """Ask the client for a new stream. The running requests go on unless they are given up."""
-        self._announce_close(_WAS_PAUSED)
+        if self._has_read:  # Otherwise it is like a stream that was opened during the pause.
+            self._announce_close(_WAS_PAUSED)
         for request in list(self._running.values()):
             request.on_resumed(self._loop.time())
 
@@ -159,6 +161,7 @@ class _CommandStream(CallStream[_Response]):
 
     def _on_request(self, data: bytes) -> bool:
         self._shared.check_pause()
+        self._has_read = True
         message = parse(kv_pb2.CommandsRequest, data)
         if message.cancel:
             if (running := self._running.get(message.id)) is not None:

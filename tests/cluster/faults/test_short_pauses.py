@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import count
+from queue import SimpleQueue
 from signal import SIGTERM
 
 import grpc
@@ -76,6 +77,29 @@ def test_only_the_unary_calls_that_have_timed_out_are_dropped(cluster, db):
             assert {each.code() for each in given_up} == {grpc.StatusCode.DEADLINE_EXCEEDED}
         assert {each.code() for each in calls} == {grpc.StatusCode.OK}
     assert db.get_many(waiting + expired, r=3) == [b"v"] * 40 + [None] * 40
+
+
+def test_the_first_request_of_a_stream_runs_unless_it_was_cancelled(cluster, db):
+    def open_stream():
+        requests = SimpleQueue()
+        return requests, stub.Commands(iter(requests.get, None), 30)
+
+    def push(requests, item):
+        command = pb.Command(arguments=[b"RPUSH", b"streamed", item])
+        requests.put(pb.CommandsRequest(id=1, commands=[command]))
+        requests.put(None)
+
+    with grpc.insecure_channel(cluster.node("n1").address, OPTIONS) as channel:
+        stub = KVStub(channel)
+        (waiting, responses), (given_up, cancelled) = open_stream(), open_stream()
+        stub.Put(pb.PutRequest(key=b"after the streams", value=b"v"), 30)
+        with paused(cluster, "n1"):
+            push(given_up, b"gone")
+            push(waiting, b"waits")
+            time.sleep(0.5)  # gRPC does not say when it has sent a message.
+            cancelled.cancel()
+        assert [reply.integer for each in responses for reply in each.replies] == [1]
+    assert [*db.list("streamed")] == [b"waits"]
 
 
 def push_through(db, name, fault, redis_addresses=()):
