@@ -73,20 +73,20 @@ def environment_for(
     """Return the environment for `node`: this process's environment, plus the variables in `more`.
 
     PYTHONPATH is set to this process's `sys.path`, so that kvnode also runs from a source checkout.
-    A `program` in another virtual environment is left to run the kvnode that is installed there.
+    It is left alone if `program` belongs to another virtual environment with its own kvnode.
     """
     environment = {**os.environ, FAULTS_VARIABLE: str(node.faults)}
-    if not _is_in_other_environment(program):
+    if not _has_own_kvnode(program):
         paths = (str(Path(entry).resolve()) for entry in sys.path if entry)
         environment["PYTHONPATH"] = os.pathsep.join(paths)
     return {**environment, **more}
 
 
-def _is_in_other_environment(program: str) -> bool:
+def _has_own_kvnode(program: str) -> bool:
     found = Path(shutil.which(program) or program).absolute()
     for root in (found.parent.parent, found.resolve().parent.parent):
         if (root / "pyvenv.cfg").exists():
-            return not root.samefile(sys.prefix)
+            return not root.samefile(sys.prefix) and (root / "bin" / "kvnode").exists()
     return False
 
 

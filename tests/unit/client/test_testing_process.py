@@ -44,15 +44,20 @@ def test_node_that_never_ran_has_no_pid_or_exit_status(
         one.signal(signal.SIGTERM)
 
 
-def test_program_in_another_virtual_environment_imports_its_own_packages(tmp_path, monkeypatch):
+@pytest.mark.parametrize("has_kvnode", [True, False])
+def test_another_virtual_environment_gets_our_packages_only_if_it_lacks_kvnode(
+    tmp_path, monkeypatch, has_kvnode
+):
     monkeypatch.delenv("PYTHONPATH", raising=False)
     venv.create(tmp_path / "other", symlinks=True)
+    if has_kvnode:
+        (tmp_path / "other/bin/kvnode").touch()
     finds_pytest = "import importlib.util as u, sys; sys.exit(bool(u.find_spec('pytest')))"
     command = [str(tmp_path / "other/bin/python"), "-c", finds_pytest]
     one = NodeProcess(make_folder(tmp_path / "data", [9])["n1"], command, {})
     one.start()
     assert one.wait()
-    assert one.exit_status == 0
+    assert one.exit_status == (0 if has_kvnode else 1)
 
 
 def test_node_whose_start_is_interrupted_can_still_be_killed(made, tmp_path, monkeypatch):
