@@ -143,7 +143,7 @@ class ListMemory:
     may_lack_pushes: bool = False
     """Whether a push took the list over, and so may have overlapped with another home's pushes."""
     is_takeover_unwritten: bool = False
-    """Whether this home has failed to raise `created`, so that another may still serve the list."""
+    """Whether the write of this home's takeover failed, so the previous home may not know of it."""
     has_found_item: bool = False
     """Whether the running pass has found an item."""
     passing: asyncio.Event | None = None

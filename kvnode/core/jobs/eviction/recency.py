@@ -47,7 +47,7 @@ class Recency:
         return self.times[crc32(key) % SLOTS] if self.times else 0
 
     def restore(self, times: array[int]) -> None:
-        """Adopt a saved table. Its latest reads go to the peers, which may have stopped first."""
+        """Use a saved table, and remember its latest reads for peers that stopped before them."""
         self.times = times
         latest = nlargest(_LATEST_READS, compress(range(SLOTS), times), key=times.__getitem__)
         self._latest.extend(reversed(latest))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from zlib import crc32
 
 import pytest
 
@@ -213,6 +214,18 @@ def test_a_restarted_node_learns_from_its_peers_which_keys_were_read():
     cluster.advance(2)
     assert max(sizes(cluster)) <= 2_000
     assert has(cluster, KEY)
+
+
+@slow
+def test_a_read_that_only_one_node_has_saved_reaches_its_peers():
+    cluster = cache()
+    saved = recency.Recency(None, None)
+    saved.note(KeysUsed((crc32(KEY),)), 1_000)
+    cluster[1].node.evictor.recency.restore(saved.times)
+    for peer in (2, 3):
+        cluster.restart(peer)
+    cluster.advance(3)
+    assert all(cluster[peer].node.evictor.recency.read_ms(KEY) for peer in (2, 3))
 
 
 @slow
