@@ -40,7 +40,7 @@ class Handshaker:
         versions: Recognizes peers that are too old.
         writer: Stores the changes that a hello causes.
         fail: Stops the node with an error.
-        wall_ms: The wall clock.
+        machine_ms: The machine's wall clock, without the correction.
     """
 
     def __init__(
@@ -53,12 +53,12 @@ class Handshaker:
         versions: VersionGate,
         writer: MetadataWriter,
         fail: Callable[[BaseException], None],
-        wall_ms: Callable[[], int],
+        machine_ms: Callable[[], int],
     ) -> None:
         self._node, self._replica = node, node.replica
         self._identity, self._peers = identity, peers
         self._installer, self._versions = installer, versions
-        self._writer, self._fail, self._wall_ms = writer, fail, wall_ms
+        self._writer, self._fail, self._machine_ms = writer, fail, machine_ms
         self._is_rejected = False
 
     def hello(self, to: str) -> peer_pb2.Hello:
@@ -78,7 +78,7 @@ class Handshaker:
             progress_turn=progress.turn,
             earlier=self._identity.rollbacks.incarnations[1 : 1 + EARLIER_MAX],
             known_earlier=self._peers.earlier(to),
-            wall_ms=self._wall_ms(),
+            wall_ms=self._machine_ms(),
             place=self._identity.place,
             claimed_ms=self._identity.claimed_ms,
             restored=self._identity.is_restored,

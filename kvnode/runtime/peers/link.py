@@ -347,8 +347,8 @@ class Peer:
         frame.hello.CopyFrom(self.local.handshaker.hello(self.id))
         return frame.SerializeToString()
 
-    def on_hello(self, frame: peer_pb2.PeerFrame) -> None:
-        """Handle the peer's response to this node's handshake.
+    def on_hello(self, frame: peer_pb2.PeerFrame, sent_us: int) -> None:
+        """Handle the peer's response to the handshake that this node sent at `sent_us`.
 
         Raises:
             BadFrame: The peer rejected this node, or this node rejects the peer.
@@ -381,7 +381,11 @@ class Peer:
         if not self.knows_publications:
             self.publications.clear(is_stream_lost=False)
         self.clock.forget()
-        self._note_clock(frame.hello.wall_ms, frame.hello.agreed_ms)
+        self._note_clock(theirs_ms := frame.hello.wall_ms, frame.hello.agreed_ms)
+        if theirs_ms:  # Writes with a TTL can arrive before the first heartbeat's echo.
+            own_ms, now = self._clock.machine_ms(), self._clock.now_us()
+            self.clock_difference.on_round_trip(now - sent_us, own_ms=own_ms, theirs_ms=theirs_ms)
+            self._correct_clock(own_ms, now)
 
     def on_opened(self) -> None:
         """Report to the failure detector that the main stream has opened."""
@@ -446,12 +450,16 @@ class Peer:
         if echo:
             own_ms, now = self._clock.machine_ms(), self._clock.now_us()
             if self.clock_difference.on_echo(echo, now, own_ms=own_ms, theirs_ms=wall_ms):
-                offset_ms = own_ms - self.clock_difference.ahead_ms - now // 1_000
-                if self.pump.cluster_time.on_reading(self.number, offset_ms):
-                    self.pump.correct_clock()
+                self._correct_clock(own_ms, now)
             self._report(self._detector.on_echo(self.number, echo, now))
             if self.is_remote:
                 self._note_round_trip()
+
+    def _correct_clock(self, own_ms: int, now_us: int) -> None:
+        """Use the clock difference that has just been measured, at these two times."""
+        offset_ms = own_ms - self.clock_difference.ahead_ms - now_us // 1_000
+        if self.pump.cluster_time.on_reading(self.number, offset_ms):
+            self.pump.correct_clock()
 
     def _note_round_trip(self) -> None:
         """Report the round trip to the core if it has changed by more than a tenth."""

@@ -8,6 +8,7 @@ from functools import partial
 
 from kvnode.core.node import Node
 from kvnode.core.ring.topology import Topology
+from kvnode.runtime.clock import machine_ms as this_machine_ms
 from kvnode.runtime.clock import wall_ms as this_wall_ms
 from kvnode.runtime.peers.frame_headers import FrameHeaders
 from kvnode.runtime.peers.handshakes import Handshaker
@@ -36,7 +37,8 @@ class LocalMember:
         pump: Receives the new topologies, and stops the node.
         sync: Syncs the store up to a position, and returns whether that ended within some seconds.
         on_topology: Called after a newer topology has been installed.
-        wall_ms: The wall clock.
+        wall_ms: The corrected wall clock.
+        machine_ms: The machine's wall clock, which is reported to peers.
         later: Schedules a callback after a number of seconds.
     """
 
@@ -51,6 +53,7 @@ class LocalMember:
         sync: Callable[[Position, float], bool],
         on_topology: Callable[[], None],
         wall_ms: Callable[[], int] = this_wall_ms,
+        machine_ms: Callable[[], int] = this_machine_ms,
         later: Later = on_loop,
     ) -> None:
         self.node, self.identity, self.peers = node, identity, peers
@@ -77,7 +80,7 @@ class LocalMember:
             versions=self.versions,
             writer=self._writer,
             fail=pump.fail,
-            wall_ms=wall_ms,
+            machine_ms=machine_ms,
         )
 
     @property

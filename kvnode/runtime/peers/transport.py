@@ -189,12 +189,13 @@ class Dialler:
 
     async def _serve(self, stream: ClientEnd, address: str) -> None:
         peer, link = self._peer, self._link
+        sent_us = peer.pump.clock.now_us()
         async with asyncio.timeout(_HELLO_S):
             await stream.write(peer.hello())
             if (data := await stream.read()) is None:
                 raise BadFrame("the stream ended")
         known = peer.incarnation
-        peer.on_hello(parse_hello(data))
+        peer.on_hello(parse_hello(data), sent_us)
         peer.address = address
         if peer.incarnation == known and self._pause_s > _BACKOFF * self._shortest_s:
             # The peer was running all along, so the other unreachable ones may be back too.

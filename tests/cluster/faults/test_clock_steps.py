@@ -60,6 +60,18 @@ def test_a_ttl_is_right_at_the_moment_when_one_clock_jumps():
                 assert 0 < (db.ttl(key) or 0) <= TTL_S + 2
 
 
+def test_a_node_that_starts_with_a_wrong_clock_sets_right_ttls_once_it_is_linked():
+    with Cluster(3, links=False) as cluster, cluster.client(timeout=30) as db:
+        cluster.skew("n1", 30_000)
+        for key in "abc":
+            cluster.kill("n1")
+            cluster.start("n1")
+            cluster.wait_linked()
+            with redis.Redis("127.0.0.1", cluster.node("n1").port) as restarted:
+                restarted.set(key, b"1", ex=TTL_S)
+            assert 0 < (db.ttl(key) or 0) <= TTL_S + 2
+
+
 def test_a_connected_client_reads_the_right_ttl_after_all_clocks_step_back():
     with Cluster(3, links=False) as cluster, cluster.client(timeout=30) as db:
         db.put("k", b"1", ttl=100)

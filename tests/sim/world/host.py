@@ -253,6 +253,7 @@ class Host:
             sync=blocking_sync(self.disk),
             on_topology=self._on_followed,
             wall_ms=lambda: self.corrected_ms,
+            machine_ms=lambda: self.wall_ms,
             later=lambda delay_s, act: self.later(int(1e6 * delay_s), act),
         )
         self._trace("start", self.incarnation.replica.actor)

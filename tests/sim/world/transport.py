@@ -411,7 +411,7 @@ class Transport:
             return
         frame = parse_hello(data)
         try:
-            peer.on_hello(frame)
+            peer.on_hello(frame, self._diallers[peer.number].dialled_us)
         except BadFrame:
             if peer.link.stream is stream:
                 self.lose(peer.number)

@@ -1,8 +1,8 @@
 """Measures how far a peer's wall clock provably differs from this node's.
 
-A peer reads its clock after a heartbeat was sent, and before the echo arrives. A reading within
-that interval proves no difference, so neither a slow link nor an overloaded process can fake one.
-The result names a clock for operators, and corrects it
+A peer reads its clock after a handshake or a heartbeat was sent, and before the response arrives.
+A reading within that interval proves no difference, so neither a slow link nor an overloaded
+process can fake one. The result names a clock for operators, and corrects it
 (kvnode.core.membership.liveness.cluster_time).
 """
 
@@ -33,7 +33,11 @@ class ClockDifference:
         """
         if not (0 < self._beat <= number and theirs_ms):
             return False
-        most_ms = own_ms - theirs_ms
-        least_ms = most_ms - (now - self._sent_at) // 1_000
-        self._beat, self.ahead_ms = 0, max(least_ms, min(most_ms, 0))
+        self._beat = 0
+        self.on_round_trip(now - self._sent_at, own_ms=own_ms, theirs_ms=theirs_ms)
         return True
+
+    def on_round_trip(self, took_us: int, *, own_ms: int, theirs_ms: int) -> None:
+        """Measure `ahead_ms` from a response that carries the peer's time, and has just arrived."""
+        most_ms = own_ms - theirs_ms
+        self.ahead_ms = max(most_ms - took_us // 1_000, min(most_ms, 0))
