@@ -223,7 +223,8 @@ class Limits:
         unit="ms",
         low=10,
         high=600_000,
-        doc="A Lua script is stopped after this time, which includes the commands that it calls.",
+        doc="Processor time for the Lua code of one script. Including the commands that it calls, "
+        "a script may last 60 times as long.",
     )
     script_bytes: int = _limit(
         64 << 20,
@@ -239,7 +240,8 @@ class Limits:
         high=256,
         doc="Number of Lua scripts that a node runs at once, each in a process of its own that "
         "starts when it is needed. Further scripts wait. In a cluster with users, one user can "
-        "occupy three quarters of the processes.",
+        "occupy three quarters of the processes. As many scripts again may be running that have "
+        "lasted longer than `script_ms`.",
     )
     outbox_bytes: int = _limit(
         64 << 20,

@@ -612,7 +612,8 @@ class Server:
         await self._redis.see_off(drain_s / 5)
         # A Redis command makes several requests in turn, and a gRPC call may still be arriving, so
         # both need a node that still takes requests.
-        await asyncio.gather(self._redis.drain(drain_s / 4), self._listener.send_away(drain_s / 2))
+        redis_s = deadline - time.monotonic() - drain_s / 5  # A script cannot be run again.
+        await asyncio.gather(self._redis.drain(redis_s), self._listener.send_away(drain_s / 2))
         self._clients.drain()
         self._inbound.drain()
         while time.monotonic() < deadline:

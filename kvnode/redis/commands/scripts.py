@@ -50,9 +50,9 @@ def _evaluates(name: str, differences: str) -> Callable[[Handler], Handler]:
 @_evaluates("EVAL_RO", f"{_AS_EVAL} The script cannot write.")
 @_evaluates(
     "EVAL",
-    "A script is stopped after `script_ms`. The libraries `cmsgpack` and `struct`, and "
-    "`loadstring`, are missing. The error of a tail call, such as `return redis.call(…)`, names "
-    "no line.",
+    "A script is stopped when it has computed for `script_ms`, or has lasted 60 times as long. The "
+    "libraries `cmsgpack` and `struct`, and `loadstring`, are missing. The error of a tail call, "
+    "such as `return redis.call(…)`, names no line.",
 )
 def eval_(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Run a Lua script."""
@@ -111,7 +111,7 @@ def kill(session: Session, _: list[bytes]) -> Reply:
     if not (own := [each for each in slow if is_admin or each.user == user]):
         raise CommandError("No scripts in execution right now.", "NOTBUSY")
     if not (harmless := [each for each in own if not each.has_written]):
-        text = "the script has already written, so it runs until it ends or reaches script_ms"
+        text = "the script has already written, so it runs until it ends or reaches a time limit"
         raise CommandError(text, "UNKILLABLE")
     for worker in harmless:
         worker.stop("Script killed by user with SCRIPT KILL")
@@ -159,7 +159,7 @@ def _in_worker(
             message = yield from wait(
                 worker.exchange(answer, 3 if message.kind is Kind.CALL_3 else 2)
             )
-    except NeedsLocks:
+    except (NeedsLocks, CommandError):
         yield from wait(_unwind(worker))
         raise
     except Stopped as stopped:
@@ -192,7 +192,7 @@ async def _unwind(worker: Worker) -> None:
     worker.stop_after(_UNWIND_S, "it was abandoned")
     with suppress(Stopped):
         while not worker.is_ready:
-            await worker.exchange(CommandError("the script is starting again"))
+            await worker.exchange(CommandError("the script was abandoned"))
 
 
 def _text_of(message: Message) -> str:

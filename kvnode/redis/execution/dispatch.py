@@ -402,6 +402,8 @@ def _run_call(
     try:
         reply: Any
         if call.is_one_step or session.whole is not None:
+            if session.follow_ups and session.whole is not None:
+                session.start_overdue_follow_ups()
             try:
                 reply = handler(session, call.arguments)
                 if type(reply) is GeneratorType:

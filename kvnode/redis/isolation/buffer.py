@@ -6,7 +6,8 @@ One conditional write then commits the buffer. After a conflict, the run begins 
 Invariants:
 - A run has no visible effect before its commit. Parts of large values are written at once, but
   nothing refers to them until then.
-- A run that needs anything but its key is abandoned with `NeedsLocks`.
+- A run that needs anything but its key is abandoned with `NeedsLocks`. The key is read only when
+  the run needs it, so that costs no request if the run's first command shows it.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from operator import attrgetter
 from typing import Any, TypeVar
 
 from kvnode.core.messages.events import ErrorCode, Failure, GetResult, Outcome
@@ -25,7 +27,7 @@ from kvnode.redis.execution.observation import publish_events
 from kvnode.redis.execution.table import Command
 from kvnode.redis.procedures.steps import AsNode, Step, Steps, Traced
 from kvnode.redis.state.session import Session
-from kvnode.redis.values.rewrites import Target, holds, rewrite_record
+from kvnode.redis.values.rewrites import Target, holds, read_latest, rewrite_record
 from kvnode.redis.values.stored import Update
 from kvnode.runtime.clients.requests import (
     ConditionalCall,
@@ -47,6 +49,10 @@ _WITHOUT_EFFECT = ("ECHO", "PING", "TIME", "UNWATCH")
 _COUNT = re.compile(rb"-?\d{1,30}")
 
 
+Load = Callable[[], Steps[None]]
+"""Fills the buffer. It must precede a command on the key, and may raise as `run_atomically`."""
+
+
 class NeedsLocks(Exception):
     """The run uses more than one string key. It has had no effect."""
 
@@ -58,7 +64,9 @@ def fits(key: bytes | None, command: Command, keys: Sequence[bytes]) -> bool:
     return command.group in _STRING_GROUPS and all(each == key for each in keys)
 
 
-def run_atomically(session: Session, key: bytes, run: Callable[[Session], Steps[T]]) -> Steps[T]:
+def run_atomically(
+    session: Session, key: bytes, run: Callable[[Session, Load], Steps[T]]
+) -> Steps[T]:
     """Return the result of the last attempt of `run`, whose writes have all taken effect at once.
 
     Raises:
@@ -66,35 +74,52 @@ def run_atomically(session: Session, key: bytes, run: Callable[[Session], Steps[
         CommandError: `run` raised it, the commit failed, or its outcome is unknown.
     """
     inner = replace(session, may_block=False, watch=None)
-    last: tuple[object, T, Update | None] | None = None
+
+    def attempt(seen: Decision | None) -> Steps[tuple[_Buffer, T]]:
+        inner.uncommitted_events, buffer = [], _Buffer(session, key, seen)
+        return buffer, (yield from buffer.around(run(inner, buffer.load)))
 
     def plan(seen: Decision) -> Steps[Update | None]:
-        nonlocal last
-        if type_in(seen.value) is not None:
-            raise NeedsLocks
-        state = seen.value, seen.version, seen.expires_ms
-        if last is None or last[0] != state:
-            inner.uncommitted_events = []
-            buffer = _Buffer(session, key, seen)
-            last = state, (yield from buffer.around(run(inner))), buffer.update()
-        return last[2]
+        nonlocal buffer, result
+        if not buffer.began_with(seen):
+            buffer, result = yield from attempt(seen)
+        return buffer.update()
 
-    yield from rewrite_record(session, Target(key), plan)
-    assert last is not None
+    buffer, result = yield from attempt(None)
+    if buffer.seen is not None:
+        yield from rewrite_record(session, Target(key), plan, seen=buffer.seen)
     if inner.uncommitted_events:
         yield from publish_events(session, inner.uncommitted_events)
-    return last[1]
+    return result
 
 
 class _Buffer:
     """The state of a key as a run sees it. The key does not expire during the run."""
 
-    def __init__(self, session: Session, key: bytes, seen: Decision) -> None:
+    def __init__(self, session: Session, key: bytes, seen: Decision | None) -> None:
         self._session, self._key = session, key
-        self._value, self._version = seen.value, seen.version
-        self._expires_ms = 0 if seen.value is None else stored_expiry(seen.expires_ms)
+        self.seen: Decision | None = None
+        """The read with which the buffer was filled. Until then, all requests go to the store."""
         self._generation = 0
         self._is_changed, self._keeps_ttl = False, True
+        if seen is not None:
+            self._fill(seen)
+
+    def load(self) -> Steps[None]:
+        """Read the key, unless the buffer is filled already."""
+        if self.seen is None:
+            self._fill((yield from read_latest(self._session, Target(self._key))))
+
+    def _fill(self, seen: Decision) -> None:
+        if type_in(seen.value) is not None:
+            raise NeedsLocks
+        self.seen, self._value, self._version = seen, seen.value, seen.version
+        self._expires_ms = 0 if seen.value is None else stored_expiry(seen.expires_ms)
+
+    def began_with(self, seen: Decision) -> bool:
+        """Return whether a read has found the state with which the buffer was filled."""
+        state = attrgetter("value", "version", "expires_ms")
+        return self.seen is not None and state(self.seen) == state(seen)
 
     def update(self) -> Update | None:
         """Return the write that commits the buffer, if it needs one."""
@@ -114,7 +139,7 @@ class _Buffer:
                 except StopIteration as done:
                     result: T = done.value
                     return result
-                if isinstance(step, list | AsNode | Traced):
+                if self.seen is not None and isinstance(step, list | AsNode | Traced):
                     resume, value = run.send, (yield from self._perform(step))
                     continue
                 try:

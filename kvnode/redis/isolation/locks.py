@@ -7,6 +7,7 @@ Invariants:
 - A run that waits for a lock holds only locks that sort before it, so runs cannot deadlock.
 - A run starts commands only while at least half of each lease is left, and reports success only if
   it has held every lock until its last command has ended.
+- Locks are also renewed during a command, which may take longer than a lease lasts.
 
 A run has its latches first, so it finds a lock taken only after a failure, or if latches do not
 reach beyond its node. It then polls about as often as a lease can change hands.
@@ -14,7 +15,9 @@ reach beyond its node. It then polls about as often as a lease can change hands.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import asyncio
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import TypeVar
 
 from kvnode.core.ring.rights import Role
@@ -32,6 +35,7 @@ T = TypeVar("T")
 LOCKS_MAX = 1_024
 """The most keys that one run can lock."""
 _LOCKS_PER_STEP = 32
+_CHECKS_PER_LEASE = 10
 _PURPOSE = b"lock"
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S, _PAUSE_GROWTH = 0.003, 0.1, 1.25
 
@@ -64,7 +68,8 @@ def run_locked(
         yield from locks.acquire(wanted, now_us() + 1_000 * longest_wait_ms(session))
         if wanted:
             yield from compare_again(session, matched)
-        result = yield from run(locks)
+        with locks.kept_in_background():
+            result = yield from run(locks)
     except Exception:
         yield from locks.release()
         raise
@@ -87,6 +92,9 @@ class Locks:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._held: list[Lease] = []
+        self._loop = asyncio.get_running_loop()
+        self._renewal: asyncio.Future[None] | None = None
+        """Set while the leases are being renewed, which changes their versions."""
 
     def acquire(self, wanted: list[Name], deadline_us: int) -> Steps[None]:
         """Take the locks of keys that are given in ascending order."""
@@ -118,16 +126,39 @@ class Locks:
         Raises:
             CommandError: A lock is lost. The code is TRYAGAIN, whatever the run has written.
         """
+        while self._renewal is not None:
+            yield self._renewal
         soon_us = now_us() + 500 * leases.lease_ms(self._session)
         if all(each.ends_us > soon_us for each in self._held):
             return
+        self._renewal = self._loop.create_future()
         renewed = yield from leases.renew_all(self._session, self._held)
+        self._renewal.set_result(None)
+        self._renewal = None
         self._held = [new or old for new, old in zip(renewed, self._held, strict=True)]
         if None in renewed:
             raise CommandError("the lock of a key could not be renewed", "TRYAGAIN")
 
+    @contextmanager
+    def kept_in_background(self) -> Iterator[None]:
+        """Run `keep` regularly during a block. The run's next `keep` notices a failure."""
+        interval_s = leases.lease_ms(self._session) / 1_000 / _CHECKS_PER_LEASE
+
+        def check() -> None:
+            nonlocal timer
+            timer = self._loop.call_later(interval_s, check)
+            self._session.host.spawn(self.keep())
+
+        timer = self._loop.call_later(interval_s, check)
+        try:
+            yield
+        finally:
+            timer.cancel()
+
     def release(self) -> Steps[bool]:
         """Release the locks, and return whether all of them have lasted until now."""
+        while self._renewal is not None:
+            yield self._renewal
         held, self._held = self._held, []
         is_in_time = all(now_us() < each.ends_us for each in held)
         return all((yield from leases.release_all(held))) or is_in_time

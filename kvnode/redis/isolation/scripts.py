@@ -20,7 +20,7 @@ from kvnode.redis.execution.dispatch import find_command, run_alone
 from kvnode.redis.execution.latch_modes import modes_of_keys
 from kvnode.redis.execution.rights import is_permitted, selected_keys
 from kvnode.redis.execution.table import NO_KEYS, Command
-from kvnode.redis.isolation.buffer import NeedsLocks, fits, run_atomically
+from kvnode.redis.isolation.buffer import Load, NeedsLocks, fits, run_atomically
 from kvnode.redis.isolation.locks import Locks, require_allowed, run_locked
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.replies import CommandError, Reply, WrongArity
@@ -60,11 +60,12 @@ class Calls:
         is_read_only: bool,
         locks: Locks | None,
         names: Sequence[Name] = (),
+        load: Load | None = None,
     ) -> None:
         self.session = replace(session, may_block=False, watch=None)
         """A copy, so that the script's SELECT does not outlast it."""
         self._is_read_only, self._locks, self._names = is_read_only, locks, names
-        self._key = names[0].key if names else None
+        self._key, self._load = names[0].key if names else None, load
         self._may_restart = session.may_block  # A transaction around it may have written.
         self.has_written = False
         """Whether a write has begun that stays if the script is stopped."""
@@ -78,7 +79,7 @@ class Calls:
 
         Raises:
             NeedsLocks: The attempt must be abandoned.
-            CommandError: The script must stop, because it has lost a lock.
+            CommandError: The script must stop, because it has lost a lock or cannot read its key.
         """
         try:
             command = self._check(arguments)
@@ -86,9 +87,12 @@ class Calls:
             return error
         if not is_permitted(self.session, command, arguments):
             return (yield from run_alone(self.session, arguments))  # It logs the denial.
-        if self._locks is None and not fits(self._key, command, command.keys.of(arguments)):
-            raise NeedsLocks
-        if self._locks is not None:
+        if self._locks is None:
+            if not fits(self._key, command, keys := command.keys.of(arguments)):
+                raise NeedsLocks
+            if keys and self._load is not None:
+                yield from self._load()
+        else:
             yield from self._latch(command, arguments)
             yield from self._locks.keep()
             if _is_write(command):
@@ -166,8 +170,8 @@ def run_script(
     """
     names = [Name(session.keyspace, key) for key in dict.fromkeys(keys) if is_usable(key)]
 
-    def buffered(inner: Session) -> Steps[Reply]:
-        return body(Calls(inner, is_read_only=is_read_only, locks=None, names=names))
+    def buffered(inner: Session, load: Load | None = None) -> Steps[Reply]:
+        return body(Calls(inner, is_read_only=is_read_only, locks=None, names=names, load=load))
 
     def locked(locks: Locks) -> Steps[Reply]:
         calls = Calls(session, is_read_only=is_read_only, locks=locks, names=names)

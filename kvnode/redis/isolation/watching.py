@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import partial
 
 from kvnode.redis.execution.dispatch import find_command, run_alone
-from kvnode.redis.isolation.buffer import NeedsLocks, fits, run_atomically
+from kvnode.redis.isolation.buffer import Load, NeedsLocks, fits, run_atomically
 from kvnode.redis.isolation.contention import note_conflict, take_turn
 from kvnode.redis.isolation.key_states import state_of
 from kvnode.redis.isolation.locks import Locks, run_locked
@@ -76,10 +76,14 @@ def run_watched(
             return NULL_ARRAY
         return (yield from run_queued(inner, locks))
 
+    def buffered(inner: Session, load: Load) -> Steps[Reply]:
+        yield from load()
+        return (yield from run(inner))
+
     watched = [Name(*each) for each in watch.states]
     if _is_on_one_key(session, watched, [*commands, *(list(each) for _, each in watch.reads)]):
         with suppress(NeedsLocks):  # The attempt has had no effect, and locks follow.
-            return (yield from run_atomically(session, watched[0].key, run))
+            return (yield from run_atomically(session, watched[0].key, buffered))
     return (yield from run_locked(session, watched + written, partial(run, session)))
 
 

@@ -7,7 +7,7 @@
 -- - Every table that a script can reach is created for its run, so runs share no state.
 -- - A script cannot catch a failed allocation, which it would mistake for a fault in its data.
 
-local load_bit, load_cjson, load_random, load_resp = ...
+local restart_timer, load_bit, load_cjson, load_random, load_resp = ...
 local resp = load_resp()
 local input, output, exit, getinfo = io.stdin, io.stdout, os.exit, debug.getinfo
 
@@ -276,6 +276,7 @@ collectgarbage("setpause", 125)
 collectgarbage("setstepmul", 400)
 local kind, body = "R", ""
 while true do
+  restart_timer()
   kind, body = run(unpack(exchange(kind, body)))
   read_only = nil
   if collectgarbage("count") > GARBAGE_KB_MAX then collectgarbage() end

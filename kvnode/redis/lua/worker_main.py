@@ -1,7 +1,8 @@
 """The program of a worker process. It gives up its access to the system, and runs sandbox.lua.
 
 The node starts this file by its path, so that the worker imports nothing but lupa. The arguments
-are the directory that holds lupa, the memory limit in bytes, and the node's process id.
+are the directory that holds lupa, the memory limit in bytes, the node's process id, and the
+processor time that each script may use, in milliseconds.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import resource
 import signal
 import sys
 import time
+from functools import partial
 
 _LIBRARIES = ("bit", "cjson", "random", "resp")
 _OUT_OF_MEMORY = 3
@@ -35,8 +37,11 @@ def main() -> None:
     # Even code that has escaped from Lua can then open no file or socket, and start no process.
     for name in ("RLIMIT_CORE", "RLIMIT_FSIZE", "RLIMIT_NOFILE", "RLIMIT_NPROC"):
         resource.setrlimit(getattr(resource, name), (0, 0))
+    # The kernel ends the process when the timer runs out, even in the middle of a library call.
+    signal.signal(signal.SIGPROF, signal.SIG_DFL)
+    restart_timer = partial(signal.setitimer, signal.ITIMER_PROF, int(sys.argv[4]) / 1_000)
     try:
-        serve(*libraries)
+        serve(restart_timer, *libraries)
     except MemoryError:
         os._exit(_OUT_OF_MEMORY)
 

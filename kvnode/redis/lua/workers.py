@@ -4,6 +4,9 @@ A single call of Lua's library, such as a search with a bad pattern, can run for
 the C stack, and no hook can interrupt it. Scripts therefore run in processes that the node can
 kill. A worker starts when a script needs one, runs one script at a time, and ends when it is idle.
 
+`script_ms` limits the processor time of the worker, and so not the waits for a script's commands.
+A script that lasts longer than that is *long*, and makes way for other scripts.
+
 The node and a worker take turns at sending a message. Each has a length of 15 digits and a body.
 The node's bodies are RESP. A worker's message begins with a `Kind`.
 """
@@ -11,6 +14,7 @@ The node's bodies are RESP. A worker's message begins with a `Kind`.
 from __future__ import annotations
 
 import asyncio
+import signal
 import socket
 import subprocess
 import sys
@@ -30,6 +34,8 @@ IDLE_S = 60.0
 """A worker ends when it has had no script for this long."""
 SLOW_S = 0.25
 """A script that computes for this long without a message leaves the processor to the node."""
+DURATION_FACTOR = 60
+"""A script is stopped after this many times `script_ms`, including the waits for its commands."""
 _NICENESS = 10
 _START_S = 30.0
 _LOADER_VARIABLES = ("LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH")
@@ -77,7 +83,7 @@ class Worker:
         lupa = find_spec("lupa")
         assert lupa is not None and lupa.origin is not None, "lupa is a dependency"
         program, packages = Path(__file__).with_name("worker_main.py"), Path(lupa.origin).parents[1]
-        arguments = [program, packages, limits.script_bytes, getpid()]
+        arguments = [program, packages, limits.script_bytes, getpid(), limits.script_ms]
         self._socket, theirs = socket.socketpair()
         with theirs:
             try:
@@ -97,6 +103,8 @@ class Worker:
         self.is_demoted = False
         """Whether the process has a lower priority, which only root could raise again."""
         self.user = ""
+        self.has_slot = False
+        """Whether its script counts towards `script_workers`."""
         self.began_at = 0.0
         self.has_written = False
         """Whether the script has begun a write that stopping it would not undo."""
@@ -182,6 +190,8 @@ class Worker:
         status = await asyncio.to_thread(self._process.wait)
         if status == _OUT_OF_MEMORY:
             return f"it needs more than {self._limits.script_bytes:,} bytes (script_bytes)"
+        if status == -signal.SIGPROF:
+            return f"it computed for more than {self._limits.script_ms:,} ms (script_ms)"
         return self._why_stopped or f"its interpreter ended with status {status}"
 
 
@@ -225,8 +235,10 @@ class Workers:
                 raise CommandError(text, "TRYAGAIN") from None
             raise
         worker.user, worker.began_at, worker.has_written = user, monotonic(), False
-        why = f"it ran for more than {limits.script_ms:,} ms (script_ms)"
-        worker.stop_after(limits.script_ms / 1_000, why)
+        worker.has_slot = True
+        worker.cancel_timer()
+        loop = asyncio.get_running_loop()
+        worker.timer = loop.call_later(limits.script_ms / 1_000, self._on_long, worker, limits)
         self.busy.append(worker)
         return worker
 
@@ -239,7 +251,8 @@ class Workers:
             self._idle.append(worker)
         else:
             worker.close(waits=self._is_closed)
-        self._free_slot(worker.user)
+        if worker.has_slot:
+            self._free_slot(worker.user)
 
     def close(self) -> None:
         """End all workers, because the node stops."""
@@ -248,6 +261,15 @@ class Workers:
             worker.stop("the node is stopping")
         while self._idle:
             self._idle.pop().close(waits=True)
+
+    def _on_long(self, worker: Worker, limits: Limits) -> None:
+        """Free the slot of a long script, unless `script_workers` such scripts are running."""
+        most_ms = DURATION_FACTOR * limits.script_ms
+        why = f"it ran for more than {most_ms:,} ms ({DURATION_FACTOR} times script_ms)"
+        worker.stop_after((most_ms - limits.script_ms) / 1_000, why)
+        if sum(not each.has_slot for each in self.busy) < limits.script_workers:
+            worker.has_slot = False
+            self._free_slot(worker.user)
 
     def _take_idle(self) -> Worker | None:
         while self._idle:

@@ -6,6 +6,7 @@ import secrets
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from itertools import takewhile
 from random import Random
 from time import monotonic
 from typing import Generic, NamedTuple, Protocol
@@ -215,6 +216,7 @@ class FollowUp(NamedTuple):
     awaits_receipt: bool
     """Whether the command is a blocking one, whose client should first show that it has the reply.
     """
+    added_ms: int
 
 
 @dataclass(slots=True)
@@ -332,15 +334,29 @@ class Session:
             steps: A generator that has not been started, or None if only a loss needs work.
             if_lost: Runs instead if the reply cannot reach the client.
         """
-        self.follow_ups.append(FollowUp(steps, if_lost, self.waiter is not None))
+        self.follow_ups.append(
+            FollowUp(steps, if_lost, self.waiter is not None, self.host.wall_ms())
+        )
         if not self.client.reports_replies:
             self.on_replied(is_lost=self.client.is_closing)
 
     def on_replied(self, *, is_lost: bool) -> None:
         """Start the work that `after_reply` has put off."""
-        follow_ups = self.follow_ups[:]
-        self.follow_ups.clear()
-        for steps, if_lost, _ in follow_ups:
+        self._start_follow_ups(len(self.follow_ups), is_lost=is_lost)
+
+    def start_overdue_follow_ups(self) -> None:
+        """Count the early pops of a long script or transaction as delivered.
+
+        Their claims would otherwise fall into doubt, and the items would be served again.
+        """
+        due_ms = self.host.wall_ms() - self.host.limits.pop_in_doubt_ms // 2
+        overdue = takewhile(lambda each: each.added_ms <= due_ms, self.follow_ups)
+        self._start_follow_ups(len([*overdue]), is_lost=False)
+
+    def _start_follow_ups(self, count: int, *, is_lost: bool) -> None:
+        follow_ups = self.follow_ups[:count]
+        del self.follow_ups[:count]
+        for steps, if_lost, *_ in follow_ups:
             if (work := if_lost if is_lost and if_lost is not None else steps) is not None:
                 self.host.spawn(work)
 

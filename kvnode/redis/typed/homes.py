@@ -41,7 +41,12 @@ from kvproto.formats.token import token
 from kvproto.peer_pb2 import HomeRequest, HomeResponse, HomeValue
 
 CALL_TIMEOUT_S = 30.0
-"""How long a caller waits for a home that stays connected. The procedure is not interrupted."""
+"""How long a caller waits for a home that stays connected, before it tries the next one."""
+_ONLY_CALL_TIMEOUT_S = 300.0
+"""The same for a procedure that cannot be repeated, such as the trimming of a long list.
+
+The procedure is not interrupted, so a caller that gave up would only lose the result.
+"""
 SERVED_CALLS_MAX = 4_096
 """The most calls of other nodes that one node runs at a time."""
 
@@ -174,7 +179,8 @@ def _call(
                 session.keyspace, generation, key, procedure, arguments, region, session.moment,
                 must_finish, session.terms, (host.node.number, matched_leaf(session, key)),
             )  # fmt: skip
-            data = yield from host.neighbours.call(node, request, CALL_TIMEOUT_S)
+            timeout_s = CALL_TIMEOUT_S if registered.repeatable else _ONLY_CALL_TIMEOUT_S
+            data = yield from host.neighbours.call(node, request, timeout_s)
             if not registered.reads:  # Its writes may not have reached this node yet.
                 session.latches.matches.clear()
                 host.node.latches.own_copy.invalidate(token(session.keyspace, key))

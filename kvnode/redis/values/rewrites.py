@@ -130,10 +130,16 @@ def rewrite(
 
 
 def rewrite_record(
-    session: Session, target: Target, plan: RecordPlan, on_won: OnWon | None = None
+    session: Session,
+    target: Target,
+    plan: RecordPlan,
+    on_won: OnWon | None = None,
+    seen: Decision | None = None,
 ) -> Steps[bool]:
-    """Do what `rewrite` does, with a plan that also sees the key's version and expiry."""
-    seen: Decision | None = None
+    """Do what `rewrite` does, with a plan that also sees the key's version and expiry.
+
+    `seen` is the result of `read_latest`, if the caller has one.
+    """
     deadline_us = now_us() + 1_000 * longest_wait_ms(session)
     backoff_s = _FIRST_BACKOFF_S
     while now_us() < deadline_us:

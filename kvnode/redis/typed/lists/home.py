@@ -32,6 +32,7 @@ from kvnode.redis.values.headers import header_write, retire
 from kvnode.redis.values.stored import generation_of
 from kvnode.runtime.clients.requests import Request
 from kvproto.formats.reasons import Reason
+from kvproto.formats.timestamps import ms_of_hlc
 from kvproto.policy.command_retries import CALL_ID_BYTES
 
 STILL_COUNTING = "the list has a new home, which is still counting its items: try again"
@@ -280,6 +281,9 @@ class HomeList:
         length = memory.length + memory.pushing[watermark]
         try:
             while some := stamps[done : done + REQUESTS_PER_STEP]:
+                if done and self._is_getting_late():
+                    self.key = self._new_key()
+                    yield from self.open()
                 names = [list_entries.position(stamp, is_right, random) for stamp in some]
                 named = dict(zip(names, items[done : done + len(some)], strict=True))
                 yield from self.add(named, is_pushed=True)
@@ -295,6 +299,10 @@ class HomeList:
             if not memory.pushing[watermark]:
                 del memory.pushing[watermark]
         return length
+
+    def _is_getting_late(self) -> bool:
+        """Return whether the store may soon refuse the timestamp that the key was opened with."""
+        return self.host.wall_ms() - ms_of_hlc(self.key.stamp) > self.host.limits.max_skew_ms // 2
 
     def add(self, items: dict[bytes, bytes], *, is_pushed: bool = False) -> Steps[None]:
         """Store new items under their names.
