@@ -2314,6 +2314,7 @@ class Attempt(_message.Message):
     INCREMENT_ID_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
     FAILED_AT_FIELD_NUMBER: _builtins.int
+    KNOWN_DIGEST_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """The number of earlier attempts that may have been applied."""
     call_id: _builtins.bytes
@@ -2329,6 +2330,10 @@ class Attempt(_message.Message):
     """With `call_id`, if the call has failed and is being resolved: a hybrid timestamp at or after the end of all its
     attempts until then. An assignment or a removal then does not replace what was written later.
     """
+    known_digest: _builtins.int
+    """With `call_id`, for an HDEL or a ZREM of one member whose value the caller must get: the digest of the value that it
+    has read, as in `replaced_digest`.
+    """
     def __init__(
         self,
         *,
@@ -2338,10 +2343,11 @@ class Attempt(_message.Message):
         increment_id: _builtins.bytes = ...,
         total: _builtins.int = ...,
         failed_at: _builtins.int = ...,
+        known_digest: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["began", b"began", "call_id", b"call_id", "failed_at", b"failed_at", "increment_id", b"increment_id", "number", b"number", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["began", b"began", "call_id", b"call_id", "failed_at", b"failed_at", "increment_id", b"increment_id", "known_digest", b"known_digest", "number", b"number", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2410,6 +2416,8 @@ class CommandsResponse(_message.Message):
     WALL_MS_FIELD_NUMBER: _builtins.int
     CLAIMS_FIELD_NUMBER: _builtins.int
     REPLACED_DIGEST_FIELD_NUMBER: _builtins.int
+    REPLACED_VALUE_FIELD_NUMBER: _builtins.int
+    RECOGNISES_TAKES_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     closing: _builtins.bool
     """This message is not a response. The node answers the running requests, refuses new ones, and then ends the stream."""
@@ -2418,6 +2426,12 @@ class CommandsResponse(_message.Message):
     wall_ms: _builtins.int
     replaced_digest: _builtins.int
     """If an earlier attempt has removed or written the member: 2^32 plus the CRC-32 of the value that it found, if any."""
+    replaced_value: _builtins.bytes
+    """With `known_digest`, `replaced_digest` is set for a first attempt too. If the two differ, this is the removed value.
+    For a member of a sorted set, the value is its score as a hexadecimal float, such as 0x1.8000000000000p+1.
+    """
+    recognises_takes: _builtins.bool
+    """Whether a move, and the pop of a set or a sorted set, can have a call id. The greeting's response has it too."""
     @_builtins.property
     def replies(self) -> _containers.RepeatedCompositeFieldContainer[Global___CommandReply]:
         """One for each command, with at most 48 MiB in all."""
@@ -2428,7 +2442,7 @@ class CommandsResponse(_message.Message):
 
     @_builtins.property
     def claims(self) -> Global___PopClaims:
-        """After a pop with a call id. Send these back as `confirmed`, to any node, or else `pop_in_doubt` applies to the items."""
+        """After a list's pop or move with a call id. Send these back as `confirmed`, to any node, or else `pop_in_doubt` applies to the items."""
 
     def __init__(
         self,
@@ -2441,12 +2455,16 @@ class CommandsResponse(_message.Message):
         wall_ms: _builtins.int = ...,
         claims: Global___PopClaims | None = ...,
         replaced_digest: _builtins.int = ...,
+        replaced_value: _builtins.bytes | None = ...,
+        recognises_takes: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["claims", b"claims", "failure", b"failure"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_replaced_value", b"_replaced_value", "claims", b"claims", "failure", b"failure", "replaced_value", b"replaced_value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claims", b"claims", "closing", b"closing", "failure", b"failure", "hlc", b"hlc", "id", b"id", "replaced_digest", b"replaced_digest", "replies", b"replies", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_replaced_value", b"_replaced_value", "claims", b"claims", "closing", b"closing", "failure", b"failure", "hlc", b"hlc", "id", b"id", "recognises_takes", b"recognises_takes", "replaced_digest", b"replaced_digest", "replaced_value", b"replaced_value", "replies", b"replies", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__replaced_value: _TypeAlias = _typing.Literal["replaced_value"]  # noqa: Y015
+    _WhichOneofArgType__replaced_value: _TypeAlias = _typing.Literal["_replaced_value", b"_replaced_value"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__replaced_value) -> _WhichOneofReturnType__replaced_value | None: ...
 
 Global___CommandsResponse: _TypeAlias = CommandsResponse  # noqa: Y015
 

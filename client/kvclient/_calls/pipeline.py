@@ -31,8 +31,10 @@ from kvproto.formats.reasons import Reason
 from kvproto.policy.command_retries import (
     ATTEMPTS_MAX,
     CALL_ID_BYTES,
+    MOVES,
     POPS,
     READS,
+    TAKES,
     is_idempotent,
     may_block,
     takes_call_id,
@@ -101,9 +103,14 @@ class Pipeline:
         """Whether the latest attempt was sent without it."""
         if repeat_writes and takes_call_id(commands):
             self.call_id = os.urandom(CALL_ID_BYTES)
-        self._is_pop = bool(self.call_id) and any(each[0].upper() in POPS for each in commands)
+        names = {each[0].upper() for each in commands} if self.call_id else set()
+        self._is_pop = not (names.isdisjoint(POPS) and names.isdisjoint(MOVES))
+        self._is_take = not names.isdisjoint(TAKES)
+        self.known_digest = 0
+        """As in `Attempt`."""
         self.replaced_digest = 0
-        """As in `CommandsResponse`, after the pipeline has succeeded."""
+        self.replaced_value: bytes | None = None
+        """These two are as in `CommandsResponse`, after the pipeline has succeeded."""
         self._attempts = 0
         """The number of attempts that may have been applied."""
         self._may_have_applied = [False] * len(commands)
@@ -181,7 +188,8 @@ class Pipeline:
 
     def conclude(self, cluster: ClusterConnection, results: list[Any]) -> list[Any]:
         """Return what `run` would return if its latest attempt had these results."""
-        self._replies = None
+        if not self._is_pop:  # Its claims are confirmed, so a retry would take another item.
+            self._replies = None
         self._note(results, is_answered=True)
         return self._results(cluster)
 
@@ -212,7 +220,8 @@ class Pipeline:
         began = loop.time()
         try:
             # A call that cannot be repeated is not entrusted to a node that may have frozen.
-            if not stream.is_usable or (not self.can_resume and stream.link.may_have_frozen(began)):
+            is_final = not self._may_repeat_after(stream)
+            if not stream.is_usable or (is_final and stream.link.may_have_frozen(began)):
                 await stream.require_response(deadline, self._least_s)
             if why := self._why_too_old(stream):
                 error = with_reason(errors.Unavailable(why), Reason.UNSUPPORTED_COMMANDS)
@@ -232,12 +241,20 @@ class Pipeline:
             if self.is_blocking:  # Its wait says nothing about the nodes, or the age of its write.
                 self._least_s, self._began_ms = 0, cluster.engine.clock.wall_ms(loop.time())
 
+    def _takes_attempts(self, stream: CommandStream) -> bool:
+        """Return whether a node is recent enough to run these commands as an attempt."""
+        return stream.recognises_takes if self._is_take else stream.ends_attempts
+
+    def _may_repeat_after(self, stream: CommandStream) -> bool:
+        """Return whether the call could be sent again if this node did not respond."""
+        return self.can_resume and (self._takes_attempts(stream) or not self.written_keys)
+
     def _why_too_old(self, stream: CommandStream) -> str:
         """Return why a node must not get the request, or "" if it can."""
         request = self.request
-        if stream.ends_attempts:
+        if self._takes_attempts(stream):
             return ""
-        if request.r or request.ttl_ms or request.expires_ms:
+        if not stream.ends_attempts and (request.r or request.ttl_ms or request.expires_ms):
             return _NO_TERMS
         return _NO_RETRY if self._attempts and not all(self._is_idempotent) else ""
 
@@ -252,11 +269,12 @@ class Pipeline:
             request.after = cluster.engine.clock.tick(now, above=self._after)
             latest = cluster.engine.clock.latest(now)
             self._began = self._began or latest
-            if self.can_resume:
+            if self._may_repeat_after(stream):
                 self._describe(request.attempt, min(self._began, latest))
         self._lacks_call_id = not request.attempt.call_id
+        give_up_s = 0 if self._may_repeat_after(stream) else self.response_timeout_s
         answer = stream.attempt(
-            request, deadline, key=self._key, give_up_s=self._give_up_s(stream),
+            request, deadline, key=self._key, give_up_s=give_up_s,
             least_s=self._least_s, is_blocking=self.is_blocking, is_pop=self._is_pop,
             may_write=bool(self.written_keys) or self.is_blocking,
         )  # fmt: skip
@@ -272,6 +290,9 @@ class Pipeline:
             cluster.commands.confirm(request.keyspace, response.claims, stream)
             self.call_id = b""  # A retry would pop another item.
         self.replaced_digest = response.replaced_digest
+        self.replaced_value = (
+            response.replaced_value if response.HasField("replaced_value") else None
+        )
         results = [decoded(each) for each in response.replies]
         for place, result in enumerate(results):
             if isinstance(result, Uncertain) and self.is_read[place]:
@@ -284,11 +305,7 @@ class Pipeline:
         attempt.number = self._attempts
         if self.call_id:
             attempt.call_id, attempt.began, attempt.failed_at = self.call_id, began, self._failed_at
-
-    def _give_up_s(self, stream: CommandStream) -> float:
-        """Return how long the call waits for a suspected node."""
-        may_repeat = self.can_resume and (stream.ends_attempts or not self.written_keys)
-        return 0 if may_repeat else self.response_timeout_s
+            attempt.known_digest = self.known_digest
 
     def _drop(self, cluster: ClusterConnection, response: pb.CommandsResponse | KVError) -> None:
         """Give back the items of a response that has arrived just as its caller was cancelled."""

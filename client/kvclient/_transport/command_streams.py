@@ -107,6 +107,8 @@ class CommandStream(CallStream[pb.CommandsResponse]):
         )
         self.ends_attempts = False
         """Whether the node is recent enough to know attempts. This is known once it `is_ready`."""
+        self.recognises_takes = False
+        """As in `CommandsResponse`."""
         self._calls: dict[int, _Call] = {}
         self._pops: dict[int, str] = {}
         """The keyspaces of the pops that the node has not answered, even if they were given up."""
@@ -223,7 +225,7 @@ class CommandStream(CallStream[pb.CommandsResponse]):
 
     def _on_message(self, response: pb.CommandsResponse) -> None:
         now, wall_ms = self._loop.time(), response.wall_ms
-        self.ends_attempts = wall_ms > 0
+        self.ends_attempts, self.recognises_takes = wall_ms > 0, response.recognises_takes
         self.link.on_activity(now)
         self._streams.engine.on_time(self._node, now, response.hlc, wall_ms)
         keyspace = self._pops.pop(response.id, None)

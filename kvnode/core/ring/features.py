@@ -117,6 +117,11 @@ class FeatureLevel(IntEnum):
     COMMAND_TERMS = V0_7
     """Applies a request's r and TTL at a key's home (kvnode.redis.state.terms)."""
 
+    V0_8 = 8
+    """Release 0.8.0."""
+    REPEATED_TAKES = V0_8
+    """Serves the retries of a move at a list's home (kvnode.redis.typed.lists.procedures)."""
+
     ALL_WRITE_OPERATIONS = V0_3
     """Coordinates every kind of forwarded write. A release that adds a kind raises this level."""
 

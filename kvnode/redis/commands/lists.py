@@ -358,8 +358,11 @@ def _move(
     items, held = yield from takers.move(session, source, end, destination, to)
     if not items:
         return None
-    # The destination has the item whether or not the reply arrives.
-    session.host.spawn(takers.release(session.host, session.keyspace, source, held))
+    if (attempt := session.terms.identified) is not None:
+        attempt.claims = HeldClaims(source, held)  # They stay until its client confirms them.
+        session.after_reply(None)
+    else:  # The destination has the item whether or not the reply arrives.
+        session.host.spawn(takers.release(session.host, session.keyspace, source, held))
     return items[0]
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from kvnode.core.messages.events import Failure, Outcome
 from kvnode.core.typed_keys import KeyType
 from kvnode.redis.execution.admission import admit_result
 from kvnode.redis.execution.table import (
@@ -23,7 +22,7 @@ from kvnode.redis.execution.table import (
     counted_keys,
     read_command,
 )
-from kvnode.redis.procedures.steps import Steps, error_of
+from kvnode.redis.procedures.steps import Steps, together
 from kvnode.redis.protocol.arguments import integer_or_none, syntax_error
 from kvnode.redis.protocol.replies import CommandError, Members, Reply, WrongType
 from kvnode.redis.state.session import Session
@@ -35,8 +34,8 @@ from kvnode.redis.typed.keys import (
     TypedKey,
     in_order_of_writing,
     member_id,
-    member_key,
 )
+from kvnode.redis.typed.member_pops import earlier_pop, note_choice
 from kvnode.redis.typed.member_scans import (
     RANDOM_DIFFERENCES,
     SCAN_DIFFERENCES,
@@ -53,9 +52,6 @@ from kvnode.redis.typed.member_writes import (
 )
 from kvnode.redis.typed.set_algebra import Operator
 from kvnode.redis.typed.summaries import SIZE_COST, count_members
-from kvnode.redis.values.stored import generation_of
-from kvnode.runtime.clients.requests import ConditionalCall, Decision, Request
-from kvproto.formats.conditional import Action, Condition, ConditionalRequest, Verdict
 
 _ALL = Span(KeyType.SET.letter)
 _POP_AMONG = 16
@@ -138,6 +134,9 @@ def spop(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 
 def _pop(session: Session, name: bytes, count: int) -> Steps[list[bytes]]:
+    key = TypedKey(session, name, KeyType.SET, writes=True)
+    if (earlier := (yield from earlier_pop(key, _name))) is not None:
+        return [earlier]
     taken: list[bytes] = []
     losses = 0
     try:
@@ -145,7 +144,7 @@ def _pop(session: Session, name: bytes, count: int) -> Steps[list[bytes]]:
             key, before = TypedKey(session, name, KeyType.SET, writes=True), len(taken)
             chosen = yield from random_members(key, count - before, among=_POP_AMONG)
             for start in range(0, len(chosen), MEMBERS_PER_STEP):
-                yield from _take(key, chosen[start : start + MEMBERS_PER_STEP], taken)
+                yield from _take_all(key, chosen[start : start + MEMBERS_PER_STEP], taken)
             if len(taken) - before == len(chosen):
                 break
             if (losses := losses + (len(taken) == before)) == _POP_LOSSES_MAX:
@@ -159,25 +158,20 @@ def _pop(session: Session, name: bytes, count: int) -> Steps[list[bytes]]:
     return taken
 
 
-def _take(key: TypedKey, members: list[Member], taken: list[bytes]) -> Steps[None]:
+def _take_all(key: TypedKey, members: list[Member], taken: list[bytes]) -> Steps[None]:
     """Try to remove members, and add to `taken` those that this command has removed."""
-    results: list[Decision | Failure] = yield [taking(key, each) for each in members]
-    for member, result in zip(members, results, strict=True):
-        if isinstance(result, Decision) and result.verdict is Verdict.WON:
-            taken.append(member.value)
-    if failures := [each for each in results if isinstance(each, Failure)]:
-        raise error_of(max(failures, key=lambda each: each.outcome is Outcome.UNCERTAIN))
+    outcomes = yield from together([_take(key, each) for each in members])
+    taken += [x.value for x, outcome in zip(members, outcomes, strict=True) if outcome is True]
+    if errors := [each for each in outcomes if isinstance(each, CommandError)]:
+        raise max(errors, key=lambda error: error.code == "UNCERTAIN")
 
 
-def taking(key: TypedKey, member: Member) -> Request:
-    """Return the request that removes a member, and that succeeds for only one command."""
-    request = ConditionalRequest(
-        Action.DELETE, Condition.VERSION, version=member.timestamp, is_raw=True
-    )
-    return ConditionalCall(
-        key.session.keyspace, member_key(member.name), request, key.key,
-        generation=generation_of(key.session),
-    )  # fmt: skip
+def _take(key: TypedKey, member: Member) -> Steps[bool | CommandError]:
+    try:
+        yield from note_choice(key, member.value)
+        return (yield from key.remove_if_unchanged(member))
+    except CommandError as error:
+        return error
 
 
 # ---- reads -----------------------------------------------------------------------------------

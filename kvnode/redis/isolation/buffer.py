@@ -79,13 +79,14 @@ def run_atomically(
         inner.uncommitted_events, buffer = [], _Buffer(session, key, seen)
         return buffer, (yield from buffer.around(run(inner, buffer.load)))
 
+    buffer, result = yield from attempt(None)
+
     def plan(seen: Decision) -> Steps[Update | None]:
         nonlocal buffer, result
         if not buffer.began_with(seen):
             buffer, result = yield from attempt(seen)
         return buffer.update()
 
-    buffer, result = yield from attempt(None)
     if buffer.seen is not None:
         yield from rewrite_record(session, Target(key), plan, seen=buffer.seen)
     if inner.uncommitted_events:

@@ -143,6 +143,7 @@ class Locks:
     def kept_in_background(self) -> Iterator[None]:
         """Run `keep` regularly during a block. The run's next `keep` notices a failure."""
         interval_s = leases.lease_ms(self._session) / 1_000 / _CHECKS_PER_LEASE
+        timer: asyncio.TimerHandle
 
         def check() -> None:
             nonlocal timer

@@ -5,7 +5,7 @@ A request has a session of its own, so it leaves no state behind.
 Invariants:
 - If a request is refused as a whole, none of its commands has run, unless it was cancelled.
 - An item that is popped from a list is given back unless its reply is written to the stream.
-  The claims of a pop with a call id then stay, until a request to any node ends them.
+  The claims of a pop or a move with a call id stay, until a request to any node ends them.
 - Every command of an accepted request gets a reply. An error other than UNCERTAIN means that the
   command has changed nothing.
 """
@@ -199,6 +199,8 @@ class RunningRequest(NoConnection):
             fill(replies.add(), self._not_run())
         if (attempt := session.terms.attempt) is not None:
             self.response.replaced_digest = attempt.replaced or 0
+            if attempt.replaced_value is not None:
+                self.response.replaced_value = attempt.replaced_value
             if attempt.claims is not None and session.follow_ups:
                 fill_claims(self.response.claims, attempt.claims)
 

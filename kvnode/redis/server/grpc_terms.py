@@ -39,7 +39,10 @@ def _attempt_of(
     total = Total(given.increment_id, given.total) if given.increment_id else None
     if not takes_call_id(commands, has_total=total is not None):
         raise InvalidOperation("a retry cannot recognise these commands, so omit the call id")
-    return Attempt(allowance, given.number, given.call_id, given.began, total, given.failed_at)
+    return Attempt(
+        allowance, given.number, given.call_id, given.began, total, given.failed_at,
+        given.known_digest,
+    )  # fmt: skip
 
 
 def held_claims(message: kv_pb2.PopClaims) -> HeldClaims:

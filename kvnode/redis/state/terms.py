@@ -48,14 +48,18 @@ class Attempt:
     total: Total | None = None
     failed_at: int = 0
     """Set if the call has failed and is being resolved. It then yields to all later writes."""
+    known_digest: int = 0
+    """Set for a pop by name, to the digest of the value that its client has read."""
     has_expired: bool = False
     """Whether one of its writes was refused as too late."""
     replaced: int | None = None
     """If an earlier attempt has written a member, the digest of the value that it found."""
+    replaced_value: bytes | None = None
+    """The value that a pop by name has removed, if its client has read another."""
     has_lost_receipt: bool = False
     """Whether it is unknown if an earlier attempt has made its conditional write."""
     claims: HeldClaims | None = None
-    """The claims of the items that it has popped, which its client must confirm."""
+    """The claims of the items that it has popped or moved, which its client must confirm."""
 
     @property
     def looks_back(self) -> bool:

@@ -51,10 +51,12 @@ from kvnode.redis.values.headers import (
     member_scan,
     retire,
 )
+from kvnode.redis.values.pop_notes import keep_removed_value
 from kvnode.redis.values.rewrites import (
     OnWon,
     Plan,
     Target,
+    delete_version,
     has_rewritten,
     read_latest,
     rewrite,
@@ -201,6 +203,11 @@ class TypedKey:
         """
         first, rest = names[: REQUESTS_PER_STEP - 1], names[REQUESTS_PER_STEP - 1 :]
         found = self._counting(first, (yield from self.open_with(self.reads(first))))
+        for name, member in zip(first, found, strict=True) if self._attempts else ():
+            if (attempt := self._attempts.get(name)) is not None and attempt.known_digest:
+                value = member and self.as_shown(member.value)
+                own = self._own_writes[name]
+                yield from keep_removed_value(self.session, self.key, attempt, own, value)
         return found + (yield from self.get(rest)) if rest else found
 
     def open_page(self, span: Span, limit: int = PAGE_KEYS_SMALL) -> Steps[Page]:
@@ -414,6 +421,10 @@ class TypedKey:
         A plan that stores a value must call `create` first, and use the expiry NEVER.
         """
         return rewrite(self.session, self._target(name), plan, on_won)
+
+    def remove_if_unchanged(self, member: Member) -> Steps[bool]:
+        """Remove a member by a conditional write, and return whether this command has done so."""
+        return delete_version(self.session, self._target(member.name), member.timestamp)
 
     def earlier_rewrite(
         self, name: bytes, *, is_increment: bool = False

@@ -54,6 +54,11 @@ class OwnWrite(NamedTuple):
         """The digest of the value that the write found, which is 0 if there was none."""
         return int.from_bytes(self.write_id[_DIGEST])
 
+    @property
+    def number(self) -> int:
+        """The number of the attempt that makes the write."""
+        return int.from_bytes(self.write_id[CALL_ID_BYTES : _DIGEST.start]) - 1
+
     def apply_to(self, write: Write, now_ms: int) -> Write:
         """Give a write this identity. An earlier write is sent again, so that it reaches w."""
         if not self.is_earlier:

@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 LEASE_MS = 10_000
 """The lifetime of a lease, unless twice the node's request timeout is longer."""
 _SALT_BYTES = 8
-_MOMENT = Moment(0, is_admitted=True)
+MOMENT = Moment(0, is_admitted=True)
 """A lease must end while a command waits for it, and commands that free space need leases too."""
 
 
@@ -79,7 +79,7 @@ def acquire_all(
     keys = [Name(keyspace, lease_key(keyspace, key, bits, purpose)) for keyspace, key in names]
     ends_us = now_us() + 1_000 * ttl_ms
     request = ConditionalRequest(Action.PUT, Condition.ABSENT, ttl_ms=ttl_ms, is_exclusive=True)
-    results = yield from _call([ConditionalCall(*key, request, moment=_MOMENT) for key in keys])
+    results = yield from _call([ConditionalCall(*key, request, moment=MOMENT) for key in keys])
     session.latches.matches.clear()  # The previous holder may have written without the latch.
     return [_taken(key, result, ends_us) for key, result in zip(keys, results, strict=True)]
 
@@ -115,9 +115,8 @@ def release_all(held: Sequence[Lease]) -> Steps[list[bool]]:
     return were_held
 
 
-@lru_cache(maxsize=1_024)
-def lease_key(keyspace: str, key: bytes, partition_bits: int, purpose: bytes = b"") -> bytes:
-    """Return the key of a key's lease. All nodes must agree on it, so it must never change.
+def hidden_key(keyspace: str, key: bytes, partition_bits: int, purpose: bytes = b"") -> bytes:
+    """Return a key's hidden key for a purpose. All nodes must agree on it, so it must never change.
 
     It consists of the mark, a hash of the key, and the lowest number that puts it into the key's
     partition. The search takes one hash for each partition of the ring, on average.
@@ -129,6 +128,9 @@ def lease_key(keyspace: str, key: bytes, partition_bits: int, purpose: bytes = b
     return next(
         one for one in names if partition_of(token(keyspace, one), partition_bits) == wanted
     )
+
+
+lease_key = lru_cache(maxsize=1_024)(hidden_key)
 
 
 def _taken(name: Name, result: Decision | Failure, ends_us: int) -> Lease | int | CommandError:
@@ -144,7 +146,7 @@ def _if_held(lease: Lease, action: Action, ttl_ms: int = 0) -> ConditionalCall:
     request = ConditionalRequest(
         action, Condition.VERSION, version=lease.version, ttl_ms=ttl_ms, is_exclusive=True
     )
-    return ConditionalCall(lease.keyspace, lease.key, request, moment=_MOMENT)
+    return ConditionalCall(lease.keyspace, lease.key, request, moment=MOMENT)
 
 
 def _call(calls: Sequence[ConditionalCall]) -> Steps[list[Decision | Failure]]:

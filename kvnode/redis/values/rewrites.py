@@ -16,7 +16,7 @@ Invariants:
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from kvnode.core.constants import WRITE_ID_BYTES
@@ -47,7 +47,7 @@ from kvproto.policy.counter_writers import TOTAL_MAX
 _FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 0.002, 0.1
 _READ = ConditionalRequest(Action.READ, is_raw=True)
 _NEVER_HOLDS = ConditionalRequest(Action.DELETE, Condition.VERSION, version=1, is_raw=True)
-_LOST_RECEIPT = "the member no longer records whether an earlier attempt has changed it"
+LOST_RECEIPT = "the member no longer records whether an earlier attempt has changed it"
 
 
 Plan = Callable[[bytes | None], Steps[Update | None]]
@@ -149,7 +149,7 @@ def rewrite_record(
         if _changes_nothing(seen, update) and not _needs_tombstone(session, target, seen):
             return True
         if target.attempt is not None and target.attempt.has_lost_receipt:
-            raise CommandError(_LOST_RECEIPT, "UNCERTAIN", reason=Reason.RECEIPT_LOST)
+            raise CommandError(LOST_RECEIPT, "UNCERTAIN", reason=Reason.RECEIPT_LOST)
         if seen.verdict is not Verdict.UNSUITABLE:
             seen = yield from _compare_and_set(session, target, seen, update)
             if seen.verdict is Verdict.WON:
@@ -169,8 +169,21 @@ def rewrite_record(
     raise contended()
 
 
-def has_rewritten(session: Session, target: Target) -> Steps[bool]:
+def delete_version(session: Session, target: Target, version: int) -> Steps[bool]:
+    """Delete a record if it still has a version. Of several commands, only one gets True.
+
+    Raises:
+        CommandError: The delete failed, or its outcome is unknown.
+    """
+    update = Update(None, generation=generation_of(session))
+    seen = yield from _try(session, target, update, Condition.VERSION, version)
+    return seen.verdict is Verdict.WON
+
+
+def has_rewritten(session: Session, target: Target, numbers: Sequence[int] = ()) -> Steps[bool]:
     """Return whether an earlier attempt's rewrite has succeeded, and bar those that have not.
+
+    `numbers` are those of the attempts that may have tried. By default, all earlier ones may have.
 
     Raises:
         CommandError: A request failed.
@@ -182,7 +195,7 @@ def has_rewritten(session: Session, target: Target) -> Steps[bool]:
         ConditionalCall(
             session.keyspace, key, _NEVER_HOLDS, collection, _round_id(attempt, x), attempt.began
         )
-        for x in range(attempt.number)
+        for x in numbers or range(attempt.number)
     ]
     verdicts = {each.verdict for each in (yield from write_all(probes))}
     attempt.has_lost_receipt = bool(verdicts - {Verdict.WON, Verdict.FAILED})

@@ -27,6 +27,11 @@ READS: Final = frozenset(
     ZSCORE ZUNION""".split()
 )
 POPS: Final = frozenset(b"BLPOP BRPOP LPOP RPOP".split())
+MOVES: Final = frozenset(b"BLMOVE BRPOPLPUSH LMOVE RPOPLPUSH".split())
+_MEMBER_POPS = {b"SPOP": 2, b"ZPOPMAX": 2, b"ZPOPMIN": 2, b"BZPOPMAX": 3, b"BZPOPMIN": 3}
+"""The number of arguments with which each of these commands pops one member of one key."""
+TAKES: Final = frozenset((*MOVES, *_MEMBER_POPS))
+"""The commands that can have a call id only at a node which reports `recognises_takes`."""
 _IDEMPOTENT = frozenset(
     b"""DEL HDEL HMSET HSET MSET PERSIST PFADD PFMERGE PSETEX SADD SETEX SREM UNLINK ZREM
     ZREMRANGEBYLEX ZREMRANGEBYSCORE""".split()
@@ -55,7 +60,7 @@ def takes_call_id(commands: Sequence[Sequence[bytes]], *, has_total: bool = Fals
     name, count = writes[0][0].upper(), len(writes[0])
     if has_total or name == b"HINCRBY":
         return has_total and name == b"HINCRBY"
-    if name in _RECOGNISED:
+    if name in _RECOGNISED or name in MOVES or _MEMBER_POPS.get(name) == count:
         return True
     if name in (b"DEL", b"UNLINK"):
         return count == 2
@@ -84,3 +89,8 @@ def digest_of(value: bytes | None) -> int:
 def score_text(score: float) -> bytes:
     """Return the value whose digest stands for a member of a sorted set."""
     return score.hex().encode()
+
+
+def score_in_text(text: bytes) -> float:
+    """Return the score that `score_text` has encoded."""
+    return float.fromhex(text.decode())

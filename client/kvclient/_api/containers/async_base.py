@@ -24,7 +24,7 @@ from kvclient.errors import (
     WrongType,
     unrepeatable,
 )
-from kvproto.policy.command_retries import digest_of, score_text
+from kvproto.policy.command_retries import digest_of, score_in_text, score_text
 from kvproto.process.real_time import monotonic
 
 T = TypeVar("T")
@@ -239,18 +239,20 @@ class AsyncContainer(Generic[K, V]):
     ) -> T:
         """Read and remove a member in one request, which the node runs under one latch.
 
-        `convert` gets the value, or None if the member is absent. A retry finds only a digest of
-        the value that an earlier attempt has removed, which it compares with `last_read`.
+        `convert` gets the value, or None if the member is absent. The node keeps the value for a
+        retry only if it differs from `last_read`.
         """
         pipeline = self._pipeline(*[(name, member) for name in commands], is_exact=True)
-
         shown = last_read if isinstance(last_read, bytes) else score_text(last_read)
+        pipeline.known_digest = digest_of(shown)
 
         def value(results: list[Any]) -> T:
             if not only_reply(results[1:]):
                 return convert(None)
-            if pipeline.replaced_digest == digest_of(shown):
+            if pipeline.replaced_digest == pipeline.known_digest:
                 return convert(last_read)
+            if (removed := pipeline.replaced_value) is not None:
+                return convert(removed if isinstance(last_read, bytes) else score_in_text(removed))
             if pipeline.replaced_digest or isinstance(results[0], KVError):
                 why = "its reply was lost" if pipeline.replaced_digest else results[0]
                 text = f"the member was removed, but could not be read: {why}"

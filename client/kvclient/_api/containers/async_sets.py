@@ -119,7 +119,7 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
 
         Raises:
             KeyError: The set is empty.
-            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            Uncertain: A member may have been removed. `resolve` returns it.
             KVError: Any other failure. Nothing was changed.
         """
         if (

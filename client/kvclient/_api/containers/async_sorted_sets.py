@@ -289,7 +289,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
 
         Raises:
             KeyError: The sorted set is empty.
-            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            Uncertain: A member may have been removed. `resolve` returns it.
             KVError: Any other failure. Nothing was changed.
         """
         return await self._pop_waiting("ZPOPMIN", convert=self._popped, wait=wait, timeout=timeout)
@@ -306,7 +306,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
 
         Raises:
             KeyError: The sorted set is empty.
-            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            Uncertain: A member may have been removed. `resolve` returns it.
             KVError: Any other failure. Nothing was changed.
         """
         return await self._pop_waiting("ZPOPMAX", convert=self._popped, wait=wait, timeout=timeout)

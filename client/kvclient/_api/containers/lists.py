@@ -159,7 +159,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
 
         Raises:
             IndexError: The list is empty.
-            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            Uncertain: An item may have been moved, or may still be. `resolve` returns it.
             KVError: Any other failure. Nothing was changed.
         """
         if not {take, put} <= {"left", "right"}:

@@ -120,7 +120,7 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
 
         Raises:
             KeyError: The set is empty.
-            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            Uncertain: A member may have been removed. `resolve` returns it.
             KVError: Any other failure. Nothing was changed.
         """
         if (member := self._write("SPOP", convert=lambda each: each, timeout=timeout)) is None:

@@ -280,7 +280,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
 
         Raises:
             KeyError: The sorted set is empty.
-            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            Uncertain: A member may have been removed. `resolve` returns it.
             KVError: Any other failure. Nothing was changed.
         """
         return self._pop_waiting("ZPOPMIN", convert=self._popped, wait=wait, timeout=timeout)
@@ -297,7 +297,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
 
         Raises:
             KeyError: The sorted set is empty.
-            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            Uncertain: A member may have been removed. `resolve` returns it.
             KVError: Any other failure. Nothing was changed.
         """
         return self._pop_waiting("ZPOPMAX", convert=self._popped, wait=wait, timeout=timeout)

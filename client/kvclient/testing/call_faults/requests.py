@@ -144,10 +144,12 @@ async def _fail_pipeline(
     """Run the commands that reach the nodes, and return the reply or the error of each command."""
     outcomes = outcome.of_items(len(pipeline.is_read))
     replies: dict[int, Any] = {}
+    call_id = pipeline.call_id
     if sent := [place for place, each in enumerate(outcomes) if each in SENT]:
         selected = pipeline if len(sent) == len(outcomes) else _selected(pipeline, sent)
         results = await selected.run(cluster, timeout_s)
         replies = dict(zip(sent, results, strict=True))
+        pipeline.call_id = call_id  # A move that has succeeded gives it up.
     if outcome is Outcome.APPLIED_LATE:
         script.late_writes.append(pipeline)
     results = [

@@ -21,7 +21,7 @@ from kvnode.redis.protocol.replies import NULL_ARRAY, CommandError, Reply
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.blocking import block, timeout_of
 from kvnode.redis.typed.zsets.layout import Scored
-from kvnode.redis.typed.zsets.pops import pop
+from kvnode.redis.typed.zsets.pops import pop, popped_earlier
 
 _AT_MOST_ONCE: Final = (
     "A member goes to at most one taker, and can be lost if a node fails during the command. Each "
@@ -86,7 +86,8 @@ def _pop_one_key(session: Session, arguments: list[bytes], *, is_from_top: bool)
         if arguments[2:]
         else 1
     )
-    popped = yield from pop(session, arguments[1], count, is_from_top=is_from_top)
+    popped = yield from popped_earlier(session, arguments[1])
+    popped = popped or (yield from pop(session, arguments[1], count, is_from_top=is_from_top))
     if len(arguments) == 2 and popped:
         return [popped[0].member, popped[0].score]
     return members_reply(popped, with_scores=True)
@@ -94,10 +95,10 @@ def _pop_one_key(session: Session, arguments: list[bytes], *, is_from_top: bool)
 
 def _wait_for_one(session: Session, arguments: list[bytes], *, is_from_top: bool) -> Steps[Reply]:
     wanted = _Pop(arguments[1:-1], is_from_top)
-    attempt = partial(_pop_first, session, wanted)
-    if (
-        found := (yield from block(session, wanted.keys, timeout_of(arguments[-1]), attempt))
-    ) is None:
+    attempt, timeout_s = partial(_pop_first, session, wanted), timeout_of(arguments[-1])
+    for earlier in (yield from popped_earlier(session, arguments[1])):
+        return [arguments[1], earlier.member, earlier.score]
+    if (found := (yield from block(session, wanted.keys, timeout_s, attempt))) is None:
         return NULL_ARRAY
     key, (first,) = found
     return [key, first.member, first.score]

@@ -11,6 +11,7 @@ Invariants:
 - Every attempt of a move writes the same position with the same timestamp, so a repeated put loses
   against the claim or the tombstone of whichever command has taken the copy. Only a move that is
   completed much later, and finds nothing at that position, takes a new timestamp.
+- A move is undone only by the attempt that has made its claim, and before that has delivered it.
 - A requeued item keeps its timestamp, so every delete or expiry since its push removes it.
 """
 
@@ -370,14 +371,18 @@ def _resolve(home: HomeList, name: bytes) -> Steps[None]:
         yield from list_release(home.session, home.key.key, [name, b"%d" % version])
 
 
-def give_back(home: HomeList, name: bytes, version: int) -> Steps[None]:
+def give_back(home: HomeList, name: bytes, version: int, *, is_move: bool = False) -> Steps[None]:
     """Requeue an item if its claim still has this version, or finish an earlier attempt to do so.
+
+    The claim of a move stays, unless `is_move` says that the destination has not got the item.
 
     Raises:
         CommandError: A request failed.
     """
     found, claim = yield from _confirm(home, name)
-    if claim is not None and (found == version or claim.command == RETURNING):
+    if claim is None or (claim.destination is not None and not is_move):
+        return
+    if found == version or claim.command == RETURNING:
         yield from _requeue(home, Taken(name, found, claim))
 
 
@@ -388,7 +393,7 @@ def _requeue(home: HomeList, taken: Taken) -> Steps[None]:
     """
     session, key, (name, version, claim) = home.session, home.key.key, taken
     if claim.command != RETURNING:
-        value = claim._replace(command=RETURNING).encoded()
+        value = claim._replace(command=RETURNING, destination=None).encoded()
         seen: Decision = yield from execute(replacing(session, key, name, version, value))
         if seen.verdict is not Verdict.WON:
             raise CommandError("the claim has changed", "TRYAGAIN")

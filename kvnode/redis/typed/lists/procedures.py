@@ -19,13 +19,14 @@ from kvnode.redis.protocol.replies import CommandError, Reply, WrongType
 from kvnode.redis.state import list_entries
 from kvnode.redis.state.key_queues import await_turn
 from kvnode.redis.state.list_entries import item_in
-from kvnode.redis.state.session import Session
+from kvnode.redis.state.session import Session, node_session
 from kvnode.redis.typed.homes import Procedure, call_home, home_procedure
 from kvnode.redis.typed.keys import REPLY_MEMBERS_MAX, Member
 from kvnode.redis.typed.lists import claims
 from kvnode.redis.typed.lists.home import HomeList, Walk
 from kvnode.redis.typed.lists.passes import PAGE_ITEMS
 from kvnode.redis.values.headers import MEMBER_PROBES, scan_for_member
+from kvnode.runtime.clients.validation import EXPIRED
 from kvproto.formats.conditional import Verdict
 from kvproto.formats.reasons import Reason
 
@@ -335,15 +336,25 @@ def _claim_items(home: HomeList, commands: list[bytes], is_right: bool) -> Steps
 @_on_list(writes=True, repeatable=True, needs_count=False)
 def list_give_back(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Turn claims into items again, because their reply was never sent."""
+    return _give_back(home, arguments, is_move=False)
+
+
+@_on_list(writes=True, repeatable=True, needs_count=False)
+def list_undo_move(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
+    """Turn the claim of a move into an item again, unless a retry has taken it over."""
+    return _give_back(home, arguments, is_move=True)
+
+
+def _give_back(home: HomeList, arguments: list[bytes], *, is_move: bool) -> Steps[Reply]:
     for name, version in zip(arguments[::2], map(int, arguments[1::2]), strict=True):
         known = home.memory.claims.get(name)
         with home.turn_within_call(known.command if known else name) as turn:
             yield from await_turn(turn)
-            yield from claims.give_back(home, name, version)
+            yield from claims.give_back(home, name, version, is_move=is_move)
     return None
 
 
-@_on_list(writes=True, repeatable=True)
+@_on_list(writes=True, repeatable=True, opening=_open_for_pop)
 def list_move(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Claim an item at one end, and put it at one end of a list. Reply as `list_pop` does."""
     command, is_right, key, is_to_right = arguments
@@ -351,6 +362,7 @@ def list_move(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     if not taken and home.memory.length:
         destination = yield from claims.destination_in(home, key, bool(is_to_right))
         taken = (yield from claims.pop(home, [command], bool(is_right), destination)).taken
+        _undo_if_late(home, taken)
     if not taken:
         return [[], []]
     try:
@@ -360,6 +372,18 @@ def list_move(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
         raise CommandError(text, "UNCERTAIN") from None
     yield from home.after_removal()
     return [[taken[0].claim.item], claims.release_arguments(taken)]
+
+
+def _undo_if_late(home: HomeList, taken: list[claims.Taken]) -> None:
+    """Return an item whose claim was made after its attempt's end, and raise CommandError.
+
+    The retry may have missed that claim, and its caller would never learn of the second item.
+    """
+    host, session = home.host, home.session
+    if taken and 0 < session.terms.until < host.clock.read(host.wall_ms()):
+        own, held = node_session(host, session.keyspace), claims.release_arguments(taken)
+        host.spawn(claims.persist(own, home.key.key, list_undo_move, held))
+        raise CommandError(EXPIRED, "UNCERTAIN")
 
 
 @_on_list(writes=True)

@@ -44,10 +44,7 @@ def pop(session: Session, key: bytes, end: bytes, count: int) -> Steps[Items]:
     """
     host, caller = session.host, session.caller
     failure: CommandError | None = None
-    if (attempt := session.terms.identified) is None:
-        command = host.random.randbytes(COMMAND_ID_BYTES)
-    else:
-        command = command_id(attempt.call_id, attempt.number)
+    attempt, command = session.terms.identified, _command_id(session)
     # A shared call runs at the keyspace's level, in this node's region, and in the present. It does
     # not look for earlier claims.
     is_special = caller.consistency or caller.region or session.moment.at_ms
@@ -70,8 +67,8 @@ def pop(session: Session, key: bytes, end: bytes, count: int) -> Steps[Items]:
 
 def move(session: Session, key: bytes, end: bytes, destination: bytes, to: bytes) -> Steps[Items]:
     """Claim an item at one end of a list, and store it at one end of another."""
-    command = session.host.random.randbytes(COMMAND_ID_BYTES)
-    return _take(session, key, procedures.list_move, [command, end, destination, to], None)
+    arguments = [_command_id(session), end, destination, to]
+    return _take(session, key, procedures.list_move, arguments, None)
 
 
 def release(host: Host, keyspace: str, key: bytes, held: list[bytes]) -> Steps[None]:
@@ -90,6 +87,12 @@ def release(host: Host, keyspace: str, key: bytes, held: list[bytes]) -> Steps[N
 def give_back(host: Host, keyspace: str, key: bytes, held: list[bytes]) -> Steps[None]:
     """Turn claims into items again."""
     yield from claims.persist(node_session(host, keyspace), key, procedures.list_give_back, held)
+
+
+def _command_id(session: Session) -> bytes:
+    if (attempt := session.terms.identified) is None:
+        return session.host.random.randbytes(COMMAND_ID_BYTES)
+    return command_id(attempt.call_id, attempt.number)
 
 
 def _take(

@@ -136,7 +136,12 @@ def score_in(value: bytes) -> float:
 
 def scored(member: Member) -> Scored:
     """Decode a member's entry."""
-    return Scored(score_in(member.value), member.value[_DOUBLE.size :])
+    return scored_in(member.value)
+
+
+def scored_in(value: bytes) -> Scored:
+    """Decode the value of a member's entry."""
+    return Scored(score_in(value), value[_DOUBLE.size :])
 
 
 def _encode(score: float) -> bytes:

@@ -8,11 +8,13 @@ Invariants:
 
 from __future__ import annotations
 
+from kvnode.core.typed_keys import KeyType
 from kvnode.redis.procedures.steps import Steps, together
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.keys import TypedKey
-from kvnode.redis.typed.zsets.layout import Interval, Scored
+from kvnode.redis.typed.member_pops import earlier_pop, note_choice
+from kvnode.redis.typed.zsets.layout import Interval, Scored, member_name, scored_in
 from kvnode.redis.typed.zsets.reads import IndexReader, Selection
 from kvnode.redis.typed.zsets.writes import after_removal, rescore
 
@@ -48,6 +50,19 @@ def pop(session: Session, name: bytes, count: int, *, is_from_top: bool) -> Step
     return popped
 
 
+def popped_earlier(session: Session, name: bytes) -> Steps[list[Scored]]:
+    """Return the member that an earlier attempt of the call has popped, if there is one.
+
+    Raises:
+        CommandError: That is unknown.
+    """
+    if not session.terms.is_retry:
+        return []
+    key = TypedKey(session, name, KeyType.SORTED_SET, writes=True)
+    value = yield from earlier_pop(key, lambda each: member_name(scored_in(each).member))
+    return [] if value is None else [scored_in(value)]
+
+
 def _is_full(key: TypedKey, popped: list[Scored]) -> bool:
     return sum(len(each.member) for each in popped) >= key.session.host.limits.client_bytes
 
@@ -66,6 +81,7 @@ def _take_all(key: TypedKey, candidates: list[Scored], popped: list[Scored]) -> 
 def _take(key: TypedKey, candidate: Scored) -> Steps[bool | CommandError]:
     """Remove a member if it still has its score. Return whether this call has removed it."""
     try:
+        yield from note_choice(key, candidate.value)
         before, _ = yield from rescore(
             key, candidate.member, lambda score: None if score == candidate.score else score
         )

@@ -1,0 +1,60 @@
+"""Makes the pop of a set or a sorted set count once, however often its client repeats it.
+
+The node chooses the member, so a retry learns that choice from the earlier attempts' notes
+(kvnode.redis.values.pop_notes). The member's receipts then show whether one of them has removed it.
+
+Invariant: a retry chooses a member only when no earlier attempt has removed one, or still can.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from kvnode.redis.procedures.steps import Steps
+from kvnode.redis.protocol.replies import CommandError
+from kvnode.redis.typed.keys import TypedKey, member_key
+from kvnode.redis.values.pop_notes import read_note, write_note
+from kvnode.redis.values.rewrites import LOST_RECEIPT, Target, has_rewritten
+from kvproto.formats.reasons import Reason
+
+
+def note_choice(key: TypedKey, value: bytes) -> Steps[None]:
+    """Record the stored value that a pop with a call id is going to remove conditionally.
+
+    Raises:
+        CommandError: The note may be missing.
+    """
+    if (attempt := key.session.terms.identified) is not None:
+        # A member that was added while the pop waited has no receipts from the call's beginning.
+        attempt.began = yield from write_note(
+            key.session, key.key, attempt.call_id, attempt.number, value
+        )
+
+
+def earlier_pop(key: TypedKey, name_of: Callable[[bytes], bytes]) -> Steps[bytes | None]:
+    """Return the stored value that an earlier attempt has popped. A retry must call this first.
+
+    Args:
+        key: It need not be open.
+        name_of: Returns the name of the member with a stored value.
+
+    Raises:
+        CommandError: A request failed, or the member has been written again and has no receipts.
+    """
+    session = key.session
+    if (attempt := session.terms.identified) is None:
+        return None
+    for number in reversed(range(attempt.number)):
+        note = yield from read_note(session, key.key, attempt.call_id, number)
+        if note.value is None:
+            continue
+        probe = replace(attempt, began=note.version)
+        target = Target(key.key, member_key(name_of(note.value)), attempt=probe)
+        if (yield from has_rewritten(session, target, [number])):
+            yield from key.open()
+            yield from key.after_removal()
+            return note.value
+        if probe.has_lost_receipt:
+            raise CommandError(LOST_RECEIPT, "UNCERTAIN", reason=Reason.RECEIPT_LOST)
+    return None
