@@ -26,6 +26,7 @@ from kvnode.redis.procedures.steps import Steps, together
 from kvnode.redis.protocol.arguments import integer_or_none, syntax_error
 from kvnode.redis.protocol.replies import CommandError, Members, Reply, WrongType
 from kvnode.redis.state.session import Session
+from kvnode.redis.state.terms import Attempt
 from kvnode.redis.typed import set_algebra
 from kvnode.redis.typed.keys import (
     MEMBERS_PER_STEP,
@@ -160,18 +161,23 @@ def _pop(session: Session, name: bytes, count: int) -> Steps[list[bytes]]:
 
 def _take_all(key: TypedKey, members: list[Member], taken: list[bytes]) -> Steps[None]:
     """Try to remove members, and add to `taken` those that this command has removed."""
-    outcomes = yield from together([_take(key, each) for each in members])
+    attempts = dict.fromkeys(key.session.terms.attempts)  # A shared call has one for each member.
+    unserved = (each for each in attempts if each.call_id and each.popped is None)
+    outcomes = yield from together([_take(key, each, next(unserved, None)) for each in members])
     taken += [x.value for x, outcome in zip(members, outcomes, strict=True) if outcome is True]
     if errors := [each for each in outcomes if isinstance(each, CommandError)]:
         raise max(errors, key=lambda error: error.code == "UNCERTAIN")
 
 
-def _take(key: TypedKey, member: Member) -> Steps[bool | CommandError]:
+def _take(key: TypedKey, member: Member, attempt: Attempt | None) -> Steps[bool | CommandError]:
     try:
-        yield from note_choice(key, member.value)
-        return (yield from key.remove_if_unchanged(member))
+        yield from note_choice(key, member.value, attempt)
+        is_taken = yield from key.remove_if_unchanged(member, attempt)
     except CommandError as error:
         return error
+    if is_taken and attempt is not None:
+        attempt.popped = member.value
+    return is_taken
 
 
 # ---- reads -----------------------------------------------------------------------------------

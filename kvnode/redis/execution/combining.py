@@ -8,6 +8,7 @@ the reply that it would have got in its turn.
 Invariants:
 - The combined commands have the same caller, and so the same rights, level and region.
 - An invalid command fails alone, and so does one whose caller has given up during a pause.
+- A member that was popped under a call id goes to that call, whose retry would find it.
 - A retry whose earlier attempt has written stands for no other command.
 """
 
@@ -15,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from contextlib import suppress
+from functools import partial
 from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
@@ -56,8 +58,8 @@ def join_similar(
             case "ZADD", [score, element]:
                 real(score)
                 member = element
-            case "SPOP", []:
-                member = ()
+            case "SPOP", [] if not session.terms.is_retry:
+                member = session.terms.identified is None
             case _:
                 pass
     if member is None or session.watch is not None or not session.may_share_calls:
@@ -73,7 +75,7 @@ def run_combined(
     commands = [each.arguments for each in waiting]
     if len(commands) == 1 or any(each.session.terms.until == ENDED for each in waiting):
         return [(yield from run(commands[0])), *[ALONE] * (len(commands) - 1)]
-    arguments, divide = _combine(commands)
+    arguments, divide = _combine(waiting)
     last = waiting[-1].attempt
     with session.joined_by([each.attempt for each in waiting]):
         session.terms = session.terms._replace(attempt=last)  # The write is the last command's.
@@ -82,21 +84,30 @@ def run_combined(
     is_replay = last is not None and last.replaced is not None
     if is_replay or (isinstance(reply, CommandError) and reply.code == "ERR"):
         # Nothing was written, and the reason may concern only some of the commands.
-        replies = [(yield from run(commands[0]))]
+        replies: list[Reply | Alone] = [ALONE]
     else:
         replies = [reply] * len(commands) if is_error else divide(reply)
+    if replies[0] is ALONE:
+        replies[0] = yield from run(commands[0])
     return [*replies, *[ALONE] * (len(commands) - len(replies))]
 
 
-def _combine(commands: list[list[bytes]]) -> tuple[list[bytes], Callable[[Any], list[Reply]]]:
+def _combine(waiting: list[Waiting]) -> tuple[list[bytes], Callable[[Any], list[Reply | Alone]]]:
     """Return the combined command, and a function that divides its reply among the commands."""
-    last, count = commands[-1], len(commands)
+    last, count = waiting[-1].arguments, len(waiting)
     match last[0].upper():
         case b"HINCRBY":
-            sums = [*accumulate(int(each[3]) for each in commands)]
+            sums = [*accumulate(int(each.arguments[3]) for each in waiting)]
             total = sums[-1]
             return [*last[:3], b"%d" % total], lambda end: [end - total + each for each in sums]
-        case b"SPOP":  # A reply can also be short after a failure, so only an empty one is final.
-            return [*last, b"%d" % count], lambda members: [*members] or [None] * count
+        case b"SPOP":
+            return [*last, b"%d" % count], partial(_divide_members, waiting)
         case _:  # The last value stays, and only the first command can have added the member.
             return last, lambda added: [added, *[0] * (count - 1)]
+
+
+def _divide_members(waiting: list[Waiting], members: list[bytes]) -> list[Reply | Alone]:
+    if not members:  # A reply can also be short after a failure, so only an empty one is final.
+        return [None] * len(waiting)
+    popped = [x.attempt.popped for x in waiting if x.attempt is not None and x.attempt.call_id]
+    return [ALONE if each is None else each for each in popped or members]

@@ -56,6 +56,8 @@ class Attempt:
     """If an earlier attempt has written a member, the digest of the value that it found."""
     replaced_value: bytes | None = None
     """The value that a pop by name has removed, if its client has read another."""
+    popped: bytes | None = None
+    """The member of a set that was removed under its call id."""
     has_lost_receipt: bool = False
     """Whether it is unknown if an earlier attempt has made its conditional write."""
     claims: HeldClaims | None = None

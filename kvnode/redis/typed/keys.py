@@ -422,9 +422,10 @@ class TypedKey:
         """
         return rewrite(self.session, self._target(name), plan, on_won)
 
-    def remove_if_unchanged(self, member: Member) -> Steps[bool]:
+    def remove_if_unchanged(self, member: Member, attempt: Attempt | None) -> Steps[bool]:
         """Remove a member by a conditional write, and return whether this command has done so."""
-        return delete_version(self.session, self._target(member.name), member.timestamp)
+        target = Target(self.key, member_key(member.name), attempt=attempt)
+        return delete_version(self.session, target, member.timestamp)
 
     def earlier_rewrite(
         self, name: bytes, *, is_increment: bool = False

@@ -13,19 +13,20 @@ from dataclasses import replace
 
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.replies import CommandError
+from kvnode.redis.state.terms import Attempt
 from kvnode.redis.typed.keys import TypedKey, member_key
 from kvnode.redis.values.pop_notes import read_note, write_note
 from kvnode.redis.values.rewrites import LOST_RECEIPT, Target, has_rewritten
 from kvproto.formats.reasons import Reason
 
 
-def note_choice(key: TypedKey, value: bytes) -> Steps[None]:
+def note_choice(key: TypedKey, value: bytes, attempt: Attempt | None) -> Steps[None]:
     """Record the stored value that a pop with a call id is going to remove conditionally.
 
     Raises:
         CommandError: The note may be missing.
     """
-    if (attempt := key.session.terms.identified) is not None:
+    if attempt is not None:
         # A member that was added while the pop waited has no receipts from the call's beginning.
         attempt.began = yield from write_note(
             key.session, key.key, attempt.call_id, attempt.number, value

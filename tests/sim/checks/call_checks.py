@@ -1,7 +1,7 @@
 """Checks the results of typed calls that the client has retried, while one node fails.
 
 A call is one method of a handle, with all its attempts. The checker knows only its result, and when
-it began and ended. Each key has one of four roles, which keeps the rules exact.
+it began and ended. Each key has one of five roles, which keeps the rules exact.
 
 - 17-calls-succeed: every call succeeds within the default timeout, except that a push can be
   uncertain.
@@ -10,7 +10,10 @@ it began and ended. Each key has one of four roles, which keeps the rules exact.
 - 17-counted-once: the result of an increment of a shared field includes that increment and all that
   returned before it began, and none twice. Each adds another power of four.
 - 17-popped-once, 17-job-stays: every pushed job goes to exactly one pop, and an uncertain one to at
-  most one. That still holds when `pop_in_doubt_ms` has passed.
+  most one. That still holds when `pop_in_doubt_ms` has passed. A queue is a list, a set or a sorted
+  set.
+- 17-moved-once: in the end, the destination of moves has exactly the jobs that they have returned.
+- 17-units-stay: what the pops of a shared field return, and what is left, add up to its increments.
 - 17-removal-stays: a member that was added once, and that another caller has then seen and removed,
   does not come back.
 """
@@ -27,7 +30,9 @@ from tests.sim.checks.excuses import Finding
 
 MISSING = "missing"
 """The result of a call that has raised KeyError or IndexError."""
-POPS = ("pop", "popleft", "await")
+MOVES = ("move", "await_move")
+POPS = ("pop", "popleft", "await", "pop_min", "await_min", *MOVES)
+_PUSHES = ("append", "add", "put")
 
 
 @dataclass(slots=True, eq=False)
@@ -136,12 +141,12 @@ class CounterRules(KeyRules):
 
 
 class QueueRules(KeyRules):
-    """A list with several producers and consumers."""
+    """A key with several producers and consumers."""
 
     def _check_result(self, call: Call) -> Finding | None:
         if call.name not in POPS or call.result == MISSING:
             return None
-        if all(each.words[1] != call.result for each in self._named("append")):
+        if all(each.words[1] != call.result for each in self._named(*_PUSHES)):
             return Finding("17-popped-once", f"{call} returns a job that nobody has pushed")
         for each in self._named(*POPS):
             if each is not call and each.result == call.result:
@@ -149,12 +154,32 @@ class QueueRules(KeyRules):
         return None
 
     def find_lost_job(self) -> Finding | None:
-        """Check a list that has been drained."""
+        """Check a key that has been drained."""
         popped = [each.result for each in self._named(*POPS)]
-        for each in self._named("append"):
+        for each in self._named(*_PUSHES):
             if each.outcome == "ok" and each.words[1] not in popped:
                 return Finding("17-job-stays", f"no pop has returned the job of {each}")
         return None
+
+    def check_destination(self, jobs: list[str]) -> Finding | None:
+        """Check the jobs in the list to which the moves go."""
+        moved = [each.result for each in self._named(*MOVES) if each.result != MISSING]
+        if sorted(jobs) == sorted(moved):
+            return None
+        return Finding("17-moved-once", f"the moves have returned {moved}, but delivered {jobs}")
+
+
+class TillRules(KeyRules):
+    """A hash with one field, which some callers increment while others pop it."""
+
+    def _check_result(self, call: Call) -> Finding | None:
+        if call.name != "read":  # Only the last call is a read.
+            return None
+        added = sum(int(each.words[2]) for each in self._named("incr"))
+        taken = sum(each.result for each in self._named("take") if each.result != MISSING)
+        if taken + call.result.get("n", 0) == added:
+            return None
+        return Finding("17-units-stay", f"{added} were added and {taken} taken before {call}")
 
 
 class RivalRules(KeyRules):

@@ -38,8 +38,11 @@ _HANDLES = {
 }  # fmt: skip
 _RULES = {
     "owned": call_checks.OwnedRules, "counter": call_checks.CounterRules, "queue": QueueRules,
-    "rival": call_checks.RivalRules,
+    "rival": call_checks.RivalRules, "till": call_checks.TillRules,
 }  # fmt: skip
+_POPS = {"list": "popleft", "set": "pop", "zset": "pop_min"}
+_MOVED = b":moved"
+"""Follows a list's key in the key to which its items are moved."""
 _SECOND_US = 1_000_000
 _READER = 90
 """The client that makes the last calls."""
@@ -90,12 +93,15 @@ class CallWorkloads:
             if _role(key) == "owned":
                 await self._call(_READER, key, "exists")
             return
+        label = key.split(".")[1]
         # A home that has not made a claim learns of it only when a pop passes it.
         for pause_s in (self._world.limits.pop_in_doubt_ms / 1_000 + 1, 1, 0):
-            while await self._call(_READER, key, "popleft") != MISSING:
+            while await self._call(_READER, key, _POPS[label]) != MISSING:
                 pass
             await asyncio.sleep(pause_s)
         self._require(key, rules.find_lost_job())
+        moved = AsyncRemoteList(self._clients[_READER].commands, key.encode() + _MOVED, RAW)
+        self._require(key, rules.check_destination([x.decode() for x in await moved.range()]))
 
     def _finish(self) -> None:
         for _ in range(120):
@@ -195,4 +201,8 @@ _CALLS: dict[str, Callable[..., Awaitable[Any]]] = {
     "pop": lambda it: _converted(it.pop(), bytes.decode),
     "popleft": lambda it: _converted(it.popleft(), bytes.decode),
     "await": lambda it: _converted(it.popleft(wait=_WAIT_S), bytes.decode),
+    "move": lambda it: _converted(it.move(it.key + _MOVED), bytes.decode),
+    "await_move": lambda it: _converted(it.move(it.key + _MOVED, wait=_WAIT_S), bytes.decode),
+    "pop_min": lambda it: _converted(it.pop_min(), lambda pair: pair[0].decode()),
+    "await_min": lambda it: _converted(it.pop_min(wait=_WAIT_S), lambda pair: pair[0].decode()),
 }

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
-from itertools import count
+from itertools import count, islice
 
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.ring.topology import Keyspace
@@ -39,6 +39,13 @@ _OWNED = {
     "zset": {"put": 4, "discard": 3, "clear": 2, "incr": 2, "setdefault": 1},
 }
 _ADDS = {"hash": "put", "set": "add", "zset": "put"}
+_QUEUES = {
+    "list": ("append j{0}", ("popleft", "popleft", "pop", "await")),
+    "list.moved": ("append j{0}", ("move", "await_move")),
+    "set": ("add j{0}", ("pop",)),
+    "zset": ("put j{0} {0}", ("pop_min", "await_min")),
+}
+"""For each queue, the call that adds a job, and those that take one."""
 _OWN_MEMBERS = {"incr": "n", "setdefault": "d"}
 """These calls have members of their own, because mixing them with plain writes is an exception."""
 
@@ -86,7 +93,8 @@ def _fault(name: str, node: int, nodes: int) -> tuple[str, dict[str, object]]:
 def calls_around(seed: int, nodes: int, node: int, onset_us: int, for_us: int) -> list[Operation]:
     """Return the calls around a node's fault. The first begin `LEAD_US` before it."""
     calls = _Calls(seed, nodes, node, onset_us, for_us)
-    return [*calls.owned(), *calls.carts(), *calls.counter(), *calls.queue(), *calls.rivals()]
+    roles = calls.owned, calls.carts, calls.counter, calls.queues, calls.rivals, calls.till
+    return [each for role in roles for each in role()]
 
 
 class _Calls:
@@ -124,14 +132,24 @@ class _Calls:
         for place, at_us in enumerate([*times, self._during(), self._during(), self._after()]):
             yield self._series("&counter.hash", at_us, [f"incr n {4**place}"])
 
-    def queue(self) -> Iterator[Operation]:
-        key, chance = "&queue.list", self._chance
-        yield self._series(key, self._onset_us - LEAD_US, self._pushes(6))
-        for at_us in (self._in_flight(), self._during()):
-            yield self._series(key, at_us, self._pushes(1))
-        for at_us in (*(self._in_flight() for _ in range(3)), self._during(), self._after()):
-            pops = chance.choices(("popleft", "popleft", "pop", "await"), k=chance.randint(1, 2))
-            yield self._series(key, at_us, pops)
+    def queues(self) -> Iterator[Operation]:
+        chance = self._chance
+        for name, (push, pops) in _QUEUES.items():
+            key, jobs = f"&queue.{name}", 6 if name == "list" else chance.choice((0, 3, 6))
+            if jobs:
+                yield self._series(key, self._onset_us - LEAD_US, self._pushes(push, jobs))
+            for at_us in (self._in_flight(), self._during()):
+                yield self._series(key, at_us, self._pushes(push, 1))
+            for at_us in (*(self._in_flight() for _ in range(3)), self._during(), self._after()):
+                yield self._series(key, at_us, chance.choices(pops, k=chance.randint(1, 2)))
+
+    def till(self) -> Iterator[Operation]:
+        """Yield pops of a field that changes between their read and their removal."""
+        amounts, key = (f"incr n {4**place}" for place in count()), "&till.hash"
+        yield self._series(key, self._before(), [next(amounts)])
+        yield self._series(key, self._onset_us - 2 * _IN_FLIGHT_US, [*islice(amounts, 8)])
+        for at_us in (self._in_flight(), self._in_flight(), self._during()):
+            yield self._series(key, at_us, ["take n"])
 
     def rivals(self) -> Iterator[Operation]:
         others = [each for each in range(1, self._nodes + 1) if each != self._node]
@@ -163,8 +181,8 @@ class _Calls:
         has_value = name in ("put", *_OWN_MEMBERS)
         return f"{name} {member} {next(self._values)}" if has_value else f"{name} {member}"
 
-    def _pushes(self, jobs: int) -> list[str]:
-        return [f"append j{next(self._values)}" for _ in range(jobs)]
+    def _pushes(self, push: str, jobs: int) -> list[str]:
+        return [push.format(next(self._values)) for _ in range(jobs)]
 
     def _before(self) -> int:
         return self._onset_us - LEAD_US + self._chance.randrange(LEAD_US // 2)

@@ -81,7 +81,7 @@ def _take_all(key: TypedKey, candidates: list[Scored], popped: list[Scored]) -> 
 def _take(key: TypedKey, candidate: Scored) -> Steps[bool | CommandError]:
     """Remove a member if it still has its score. Return whether this call has removed it."""
     try:
-        yield from note_choice(key, candidate.value)
+        yield from note_choice(key, candidate.value, key.session.terms.identified)
         before, _ = yield from rescore(
             key, candidate.member, lambda score: None if score == candidate.score else score
         )
