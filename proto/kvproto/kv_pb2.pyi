@@ -2427,7 +2427,8 @@ class CommandsResponse(_message.Message):
     replaced_digest: _builtins.int
     """If an earlier attempt has removed or written the member: 2^32 plus the CRC-32 of the value that it found, if any."""
     replaced_value: _builtins.bytes
-    """With `known_digest`, `replaced_digest` is set for a first attempt too. If the two differ, this is the removed value.
+    """With `known_digest`, `replaced_digest` is set for a first attempt too. If the member had another value than the known
+    one, this is that value. If the reply is 0, the node could not keep it for a retry, and has not removed the member.
     For a member of a sorted set, the value is its score as a hexadecimal float, such as 0x1.8000000000000p+1.
     """
     recognises_takes: _builtins.bool

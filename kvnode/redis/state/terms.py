@@ -55,7 +55,7 @@ class Attempt:
     replaced: int | None = None
     """If an earlier attempt has written a member, the digest of the value that it found."""
     replaced_value: bytes | None = None
-    """The value that a pop by name has removed, if its client has read another."""
+    """The value that a pop by name has found, if its client has read another."""
     popped: bytes | None = None
     """The member of a set that was removed under its call id."""
     has_lost_receipt: bool = False

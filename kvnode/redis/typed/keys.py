@@ -51,7 +51,7 @@ from kvnode.redis.values.headers import (
     member_scan,
     retire,
 )
-from kvnode.redis.values.pop_notes import keep_removed_value
+from kvnode.redis.values.named_pops import NamedPop
 from kvnode.redis.values.rewrites import (
     OnWon,
     Plan,
@@ -202,12 +202,13 @@ class TypedKey:
             CommandError: The key has another type, or a read failed.
         """
         first, rest = names[: REQUESTS_PER_STEP - 1], names[REQUESTS_PER_STEP - 1 :]
-        found = self._counting(first, (yield from self.open_with(self.reads(first))))
-        for name, member in zip(first, found, strict=True) if self._attempts else ():
+        results = yield from self.open_with(self.reads(first))
+        found = self._counting(first, results)
+        for name, read, member in zip(first, results, found, strict=True) if self._attempts else ():
             if (attempt := self._attempts.get(name)) is not None and attempt.known_digest:
+                pop, own = NamedPop(self.session, self.key, name, attempt), self._own_writes[name]
                 value = member and self.as_shown(member.value)
-                own = self._own_writes[name]
-                yield from keep_removed_value(self.session, self.key, attempt, own, value)
+                self._own_writes[name] = yield from pop.prepare(own, read, value)
         return found + (yield from self.get(rest)) if rest else found
 
     def open_page(self, span: Span, limit: int = PAGE_KEYS_SMALL) -> Steps[Page]:

@@ -15,7 +15,7 @@ from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.terms import Attempt
 from kvnode.redis.typed.keys import TypedKey, member_key
-from kvnode.redis.values.pop_notes import read_note, write_note
+from kvnode.redis.values.pop_notes import note_of, read_note, write_notes
 from kvnode.redis.values.rewrites import LOST_RECEIPT, Target, has_rewritten
 from kvproto.formats.reasons import Reason
 
@@ -28,9 +28,8 @@ def note_choice(key: TypedKey, value: bytes, attempt: Attempt | None) -> Steps[N
     """
     if attempt is not None:
         # A member that was added while the pop waited has no receipts from the call's beginning.
-        attempt.began = yield from write_note(
-            key.session, key.key, attempt.call_id, attempt.number, value
-        )
+        note = {note_of(attempt.call_id, attempt.number): value}
+        attempt.began = yield from write_notes(key.session, key.key, note)
 
 
 def earlier_pop(key: TypedKey, name_of: Callable[[bytes], bytes]) -> Steps[bytes | None]:
@@ -47,7 +46,7 @@ def earlier_pop(key: TypedKey, name_of: Callable[[bytes], bytes]) -> Steps[bytes
     if (attempt := session.terms.identified) is None:
         return None
     for number in reversed(range(attempt.number)):
-        note = yield from read_note(session, key.key, attempt.call_id, number)
+        note = yield from read_note(session, key.key, note_of(attempt.call_id, number))
         if note.value is None:
             continue
         probe = replace(attempt, began=note.version)

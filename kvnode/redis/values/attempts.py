@@ -122,11 +122,15 @@ def own_write(
         own = OwnWrite(last := max(earlier), True, writes[last])
         attempt.replaced = own.digest
         return own
-    number = (attempt.number + 1).to_bytes(2)
-    write_id = attempt.call_id + number + digest_of(found).to_bytes(5) + b"\0"
     if is_late := attempt.yields_to(changed_at):  # It counts as made, and replaced since.
         attempt.replaced = digest_of(found)
-    return OwnWrite(write_id, is_late)
+    return OwnWrite(write_id_of(attempt, found), is_late)
+
+
+def write_id_of(attempt: Attempt, found: bytes | None) -> bytes:
+    """Return the id of an attempt's write that replaces a value."""
+    number = (attempt.number + 1).to_bytes(2)
+    return attempt.call_id + number + digest_of(found).to_bytes(5) + b"\0"
 
 
 def overwrite_during(attempt: Attempt, read: GetResult) -> Version | None:
@@ -143,6 +147,11 @@ def repeat_id(write_id: bytes | None) -> bytes | None:
     return write_id and write_id[:-1] + b"\1"
 
 
+def is_counter(read: GetResult) -> bool:
+    """Return whether a record that was read `with_versions` is a counter, or has been one."""
+    return any(one.type_tag == COUNTER.tag for one in _versions_in(read))
+
+
 def counter_in(read: GetResult) -> CounterState:
     """Return the state of a counter that was read `with_versions`."""
     return COUNTER.state_of(_versions_in(read))
@@ -152,7 +161,7 @@ def _writes_in(read: GetResult) -> dict[bytes, int]:
     """Return the timestamps of the writes that a record holds, and 0 for those that it replaced."""
     versions = _versions_in(read)
     writes = {each: 0 for one in versions for each in decode_replaced(one.extension).plain}
-    if all(one.type_tag != COUNTER.tag for one in versions):
+    if not is_counter(read):
         return writes | {one.write_id: one.timestamp for one in versions}
     base, totals, _ = counter_in(read)
     # A write that has not reset the counter's increments is unfinished, and must be made again.

@@ -31,6 +31,12 @@ T = TypeVar("T")
 
 _BLOCK_S = 0.001, 60.0
 """The shortest and the longest time for which one request waits. Redis takes 0 to mean forever."""
+_MISSES_MAX = 3
+"""After this many requests, a pop by name removes a changing value that no node can keep."""
+
+
+class _Changed(Exception):
+    """A pop by name has found another value, which is the argument, and has not removed it."""
 
 
 class AsyncContainer(Generic[K, V]):
@@ -236,30 +242,44 @@ class AsyncContainer(Generic[K, V]):
         convert: Callable[[Any], T],
         timeout: float | None,
         last_read: bytes | float,
+        misses: int = 0,
     ) -> T:
         """Read and remove a member in one request, which the node runs under one latch.
 
-        `convert` gets the value, or None if the member is absent. The node keeps the value for a
-        retry only if it differs from `last_read`.
+        `convert` gets the value, or None if the member is absent. The node removes another value
+        than `last_read` only if it can keep that value for a retry.
         """
         pipeline = self._pipeline(*[(name, member) for name in commands], is_exact=True)
-        shown = last_read if isinstance(last_read, bytes) else score_text(last_read)
-        pipeline.known_digest = digest_of(shown)
+        digest = digest_of(last_read if isinstance(last_read, bytes) else score_text(last_read))
+        pipeline.known_digest = digest if misses < _MISSES_MAX else 0
 
         def value(results: list[Any]) -> T:
+            found: bytes | float | None = pipeline.replaced_value
+            if isinstance(found, bytes) and not isinstance(last_read, bytes):
+                found = score_in_text(found)
             if not only_reply(results[1:]):
+                if found is not None:
+                    raise _Changed(found)
                 return convert(None)
-            if pipeline.replaced_digest == pipeline.known_digest:
-                return convert(last_read)
-            if (removed := pipeline.replaced_value) is not None:
-                return convert(removed if isinstance(last_read, bytes) else score_in_text(removed))
+            if found is not None or pipeline.replaced_digest == digest:
+                return convert(last_read if found is None else found)
             if pipeline.replaced_digest or isinstance(results[0], KVError):
                 why = "its reply was lost" if pipeline.replaced_digest else results[0]
                 text = f"the member was removed, but could not be read: {why}"
                 raise unrepeatable(Uncertain(text))
             return convert(results[0])
 
-        return await self._complete(pipeline, value, timeout)
+        async def complete(timeout: float | None) -> T:
+            try:
+                return await self._complete(pipeline, value, timeout)
+            except _Changed as changed:
+                found = changed.args[0]
+            except Uncertain as error:
+                error.resolver = error.resolver and complete
+                raise
+            return await self._pop_member(commands, member, convert, timeout, found, misses + 1)
+
+        return await complete(timeout)
 
     async def _pop_waiting(
         self,
