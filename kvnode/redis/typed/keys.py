@@ -22,11 +22,13 @@ from kvnode.core.keys import encode_key, partition_of_key
 from kvnode.core.messages.events import ErrorCode, Failure, GetResult
 from kvnode.core.messages.scans import ScanDetail
 from kvnode.core.ring.quorums import write_quorums
+from kvnode.core.ring.rights import Role
 from kvnode.core.ring.topology import Consistency
 from kvnode.core.typed_keys import MEMBER_MARK, KeyType, MemberKey, type_in
 from kvnode.core.versions.hlc import LOGICAL_BITS, Timestamp
 from kvnode.core.versions.types.header import Header
 from kvnode.core.writes.put import Delete, Put
+from kvnode.redis.execution.rights import require_role
 from kvnode.redis.procedures.steps import (
     REQUESTS_PER_STEP,
     Steps,
@@ -206,10 +208,18 @@ class TypedKey:
         found = self._counting(first, results)
         for name, read, member in zip(first, results, found, strict=True) if self._attempts else ():
             if (attempt := self._attempts.get(name)) is not None and attempt.known_digest:
-                pop, own = NamedPop(self.session, self.key, name, attempt), self._own_writes[name]
-                value = member and self.as_shown(member.value)
-                self._own_writes[name] = yield from pop.prepare(own, read, value)
+                yield from self._prepare_pop(name, attempt, read, member)
         return found + (yield from self.get(rest)) if rest else found
+
+    def _prepare_pop(
+        self, name: bytes, attempt: Attempt, read: GetResult, member: Member | None
+    ) -> Steps[None]:
+        """Decide on a removal whose response reveals the member's value."""
+        session, value = self.session, member and self.as_shown(member.value)
+        if session.host.gate is not None:
+            require_role(session.user(), Role.READ, session.keyspace, self.key)
+        pop = NamedPop(session, self.key, member_key(name), attempt)
+        self._own_writes[name] = yield from pop.prepare(self._own_writes[name], read, value)
 
     def open_page(self, span: Span, limit: int = PAGE_KEYS_SMALL) -> Steps[Page]:
         """Read the header, and return the first page of a span."""

@@ -14,13 +14,15 @@ Invariant: a value that the client does not know is removed only after it has be
 from __future__ import annotations
 
 from kvnode.core.messages.events import GetResult
-from kvnode.redis.procedures.steps import Steps
+from kvnode.core.typed_keys import MemberKey
+from kvnode.redis.procedures.steps import Steps, execute
 from kvnode.redis.protocol.arguments import integer_or_none
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
 from kvnode.redis.state.terms import Attempt
 from kvnode.redis.values.attempts import OwnWrite, is_counter, write_id_of
 from kvnode.redis.values.pop_notes import note_of, read_note, write_notes
+from kvnode.runtime.clients.requests import Read
 from kvproto.policy.command_retries import digest_of
 
 _VERSION_BYTES = 8
@@ -30,8 +32,8 @@ _VERSION_BYTES = 8
 class NamedPop:
     """One attempt to remove a member, whose client needs the value and has sent `known_digest`."""
 
-    def __init__(self, session: Session, key: bytes, name: bytes, attempt: Attempt) -> None:
-        self._session, self._key, self._name, self._attempt = session, key, name, attempt
+    def __init__(self, session: Session, key: bytes, member: MemberKey, attempt: Attempt) -> None:
+        self._session, self._key, self._member, self._attempt = session, key, member, attempt
 
     def prepare(self, own: OwnWrite, read: GetResult, found: bytes | None) -> Steps[OwnWrite]:
         """Return the removal that the attempt must make, and prepare its response.
@@ -50,7 +52,7 @@ class NamedPop:
                 _, found = yield from self._noted_by(own.number)
         elif is_counter(read) and (count := (yield from self._removed_count(read, found))):
             own, found = OwnWrite(write_id_of(attempt, count), is_earlier=True), count
-        if not (own.is_earlier or found is None or (yield from self._note(read.timestamp, found))):
+        if not (own.is_earlier or found is None or (yield from self._note(read, found))):
             attempt.replaced_value = found
             return OwnWrite(write_id_of(attempt, None), is_earlier=True)  # Nothing is written.
         attempt.replaced = own.digest
@@ -58,9 +60,9 @@ class NamedPop:
             attempt.replaced_value = found
         return own
 
-    def _note(self, version: int, value: bytes) -> Steps[bool]:
+    def _note(self, read: GetResult, value: bytes) -> Steps[bool]:
         """Write the notes that a retry would need, and return whether the value may be removed."""
-        attempt = self._attempt
+        attempt, version = self._attempt, read.timestamp
         is_known = digest_of(value) == attempt.known_digest
         is_count = integer_or_none(value) is not None
         if is_known and not is_count:
@@ -76,6 +78,10 @@ class NamedPop:
             if error.code != "NOREPLICAS":
                 raise
             return is_known  # The removal itself needs no majority.
+        # A node that has stalled meanwhile has lost its latch, and would remove later increments.
+        again: GetResult = yield from execute(Read(self._session.keyspace, self._member, self._key))
+        if (again.timestamp, again.value) != (version, read.value):
+            raise CommandError("the member has changed during the command", "TRYAGAIN")
         return True
 
     def _removed_count(self, read: GetResult, found: bytes | None) -> Steps[bytes | None]:
@@ -98,7 +104,7 @@ class NamedPop:
         return int.from_bytes(note[:_VERSION_BYTES]), note[_VERSION_BYTES:]
 
     def _remover_of(self, version: int) -> bytes:
-        return version.to_bytes(_VERSION_BYTES) + self._name
+        return version.to_bytes(_VERSION_BYTES) + self._member
 
     def _read(self, name: bytes) -> Steps[bytes | None]:
         return (yield from read_note(self._session, self._key, name)).value

@@ -1,8 +1,9 @@
-"""A list that serves as a job queue loses and doubles no job while nodes are killed and frozen."""
+"""A key that serves as a job queue loses and doubles no job while nodes are killed and frozen."""
 
 from __future__ import annotations
 
 import itertools
+import time
 from collections import Counter
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -13,6 +14,7 @@ from kvclient import Uncertain
 from kvclient.testing import Cluster
 from tests.support.measurements import report_measurements
 from tests.support.processes.nodes import until
+from tests.support.scale import scaled
 from tests.support.tiers import long_except
 from tests.support.workloads.single_faults import kill_and_freeze, working
 
@@ -67,3 +69,76 @@ def test_four_producers_and_four_consumers_pass_each_acknowledged_job_once(jobs)
     assert set(acknowledged) - set(consumed) == set()
     assert [job for job, times in Counter(consumed).items() if times > 1] == []
     assert set(consumed) <= {*acknowledged, *uncertain}
+
+
+def by_move(db, worker):
+    job = db.list("jobs").move(own := f"jobs:{worker}", wait=0.2)
+    return job, own
+
+
+QUEUES = {
+    "move": (lambda db, job: db.list("jobs").append(job), by_move),
+    "set": (lambda db, job: db.set("jobs").add(job), lambda db, _: (db.set("jobs").pop(), None)),
+    "sorted set": (
+        lambda db, job: db.sorted_set("jobs").put(job, int(job)),
+        lambda db, _: (db.sorted_set("jobs").pop_min(wait=0.2)[0], None),
+    ),
+}
+"""For each kind of queue, how a job is added, and how one is taken and where it then is."""
+
+
+@pytest.mark.parametrize("kind", long_except([*QUEUES], "move"))
+def test_no_worker_fails_and_each_job_goes_to_one_of_them(kind):
+    (add, take), numbers = QUEUES[kind], itertools.count()
+    acknowledged, taken = [], []
+
+    def produce(db):
+        with suppress(Uncertain):  # Only a push can be uncertain.
+            add(db, job := str(next(numbers)))
+            acknowledged.append(job)
+        time.sleep(0.01)  # The workers then often wait at an empty queue.
+
+    def work(db, worker):
+        with suppress(LookupError):
+            taken.append(take(db, worker))
+
+    with Cluster(3) as cluster, ExitStack() as stack:
+        db, *others = [stack.enter_context(cluster.client(timeout=60)).as_text() for _ in range(5)]
+        with working([partial(work, each, n) for n, each in enumerate(others)]) as raise_errors:
+            with working([partial(produce, db)]):
+                kill_and_freeze(
+                    cluster, cluster.replicas_of("jobs"), lambda: raise_errors() or len(taken),
+                    scaled(100, soak=5_000),
+                )  # fmt: skip
+            until(lambda: raise_errors() or "jobs" not in db, within_s=600, what="an empty queue")
+        cluster.advance(POP_IN_DOUBT_S + 1)
+        with pytest.raises(LookupError):
+            take(db, "late")
+        held = [(job, own) for own in {own for _, own in taken if own} for job in db.list(own)]
+
+    jobs = Counter(job for job, _ in taken)
+    assert set(acknowledged) - set(jobs) == set()
+    assert [job for job, times in jobs.items() if times > 1] == []
+    assert sorted(held) == sorted(each for each in taken if each[1])
+
+
+@pytest.mark.long
+def test_pops_of_a_field_that_others_increment_lose_no_unit():
+    added, taken = [], []
+
+    def add(till):
+        till.incr("units")
+        added.append(1)
+
+    def take(till):
+        taken.append(int(till.pop("units", 0)))
+
+    with Cluster(3) as cluster, ExitStack() as stack:
+        tills = [stack.enter_context(cluster.client(timeout=60)).hash("till") for _ in range(6)]
+        steps = [partial(add if n < 4 else take, till) for n, till in enumerate(tills)]
+        with working(steps) as raise_errors:
+            kill_and_freeze(
+                cluster, cluster.replicas_of("till"), lambda: raise_errors() or len(taken),
+                scaled(1_000, soak=10_000),
+            )  # fmt: skip
+        assert sum(taken) + int(tills[0].get("units", 0)) == len(added)

@@ -9,8 +9,9 @@ from kvclient._calls.pipeline import Pipeline
 from kvclient._transport.command_attempts import CommandAttempts
 from kvnode.redis.server.grpc_streams import _CommandStream
 from kvnode.redis.state.terms import Terms
-from kvnode.redis.typed.lists import claims
-from kvnode.redis.values import attempts
+from kvnode.redis.typed import member_pops
+from kvnode.redis.typed.lists import claims, takers
+from kvnode.redis.values import attempts, named_pops
 from tests.sim.bugs.planted import Place, mutant
 
 
@@ -53,6 +54,25 @@ def _early_confirmation() -> Sequence[Place]:
         return popped
 
     return [(claims, "pop", releasing)]
+
+
+@mutant("a retried move has a new command id", breaks="17-job-stays")
+def _move_forgets_its_claim() -> Sequence[Place]:
+    """The retry of a move takes another item, and its caller never learns of the first."""
+    return [(takers, "_command_id", lambda session: session.host.random.randbytes(12))]
+
+
+@mutant("a retried pop of a member ignores its notes", breaks="17-job-stays")
+def _no_notes() -> Sequence[Place]:
+    """The retry of a set's pop finds no note, and removes a second member."""
+    read_note = member_pops.read_note
+    return [(member_pops, "read_note", lambda session, key, _: read_note(session, key, b""))]
+
+
+@mutant("a retried pop of a count trusts the record", breaks="17-units-stay")
+def _no_notes_of_counts() -> Sequence[Place]:
+    """An increment hides the pop's delete, so the retry removes the new count instead."""
+    return [(named_pops, "is_counter", lambda _: False)]
 
 
 @mutant("a retried increment has no running total", breaks="17-counted-once")

@@ -3,7 +3,7 @@
 A call is one method of a handle, with all its attempts. The checker knows only its result, and when
 it began and ended. Each key has one of five roles, which keeps the rules exact.
 
-- 17-calls-succeed: every call succeeds within the default timeout, except that a push can be
+- 17-calls-succeed: every call succeeds within its timeout, except that a push can be
   uncertain.
 - 17-returned-is-final: a key with a single caller behaves as a local dict or set does, up to the
   end of the run. No call therefore changes anything after it has returned.

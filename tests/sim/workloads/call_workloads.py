@@ -48,6 +48,8 @@ _READER = 90
 """The client that makes the last calls."""
 _LOOKS, _LOOK_S = 6, 0.06
 _WAIT_S = 0.5
+_TURN_TIMEOUT_S = 15
+"""For moves and sorted sets' pops. They take turns, and a lossy link delays each of their steps."""
 _TTL_S = 3_600
 
 
@@ -180,6 +182,14 @@ async def _take(handle: Any, member: str) -> int:
     return 1
 
 
+async def _move(handle: Any, wait_s: float = 0) -> str:
+    return (await handle.move(handle.key + _MOVED, wait=wait_s, timeout=_TURN_TIMEOUT_S)).decode()
+
+
+async def _pop_min(handle: Any, wait_s: float = 0) -> str:
+    return (await handle.pop_min(wait=wait_s, timeout=_TURN_TIMEOUT_S))[0].decode()
+
+
 async def _converted(call: Awaitable[Any], convert: Callable[[Any], Any]) -> Any:
     return convert(await call)
 
@@ -201,8 +211,8 @@ _CALLS: dict[str, Callable[..., Awaitable[Any]]] = {
     "pop": lambda it: _converted(it.pop(), bytes.decode),
     "popleft": lambda it: _converted(it.popleft(), bytes.decode),
     "await": lambda it: _converted(it.popleft(wait=_WAIT_S), bytes.decode),
-    "move": lambda it: _converted(it.move(it.key + _MOVED), bytes.decode),
-    "await_move": lambda it: _converted(it.move(it.key + _MOVED, wait=_WAIT_S), bytes.decode),
-    "pop_min": lambda it: _converted(it.pop_min(), lambda pair: pair[0].decode()),
-    "await_min": lambda it: _converted(it.pop_min(wait=_WAIT_S), lambda pair: pair[0].decode()),
+    "move": _move,
+    "await_move": lambda it: _move(it, _WAIT_S),
+    "pop_min": _pop_min,
+    "await_min": lambda it: _pop_min(it, _WAIT_S),
 }

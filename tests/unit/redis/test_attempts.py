@@ -6,11 +6,15 @@ import os
 import pytest
 
 from kvclient._calls.commands import decoded
+from kvnode.redis.typed import member_pops
+from kvnode.redis.typed.lists import claims
+from kvnode.redis.values import named_pops
 from kvproto import kv_pb2 as pb
 from kvproto.formats.reasons import Reason
 from kvproto.formats.timestamps import LOGICAL_BITS
+from kvproto.policy.command_retries import digest_of, score_text
 from kvproto.policy.counter_writers import CounterWriter
-from tests.unit.redis.builders import hold
+from tests.unit.redis.builders import hold, lose_latches
 from tests.unit.redis.grpc_streams import talking
 from tests.unit.runtime.builders import until
 
@@ -122,6 +126,8 @@ async def test_a_retry_leaves_alone_what_another_client_did_meanwhile(
         ("HSET h f w g v", 1), ("HDEL h f g", 1), ("HSETNX h g v", 1), ("HSETNX h f v", 0),
         ("HINCRBYFLOAT h f 0.5", b"1.5"), ("SADD s a b", 1), ("SREM s a b", 1), ("DEL s", 1),
         ("ZINCRBY z 2 a", 3), ("ZADD z GT CH 2 a", 1), ("ZREM z a", 1), ("LPOP l", b"a"),
+        ("LMOVE l m LEFT RIGHT", b"a"), ("BLMOVE l m LEFT RIGHT 1", b"a"), ("SPOP s", b"a"),
+        ("ZPOPMIN z", [b"a", 1]), ("BZPOPMAX z 1", [b"z", b"a", 1]),
     ],
 )  # fmt: skip
 async def test_every_attempt_gives_the_reply_of_the_first(site, write, reply):
@@ -152,6 +158,113 @@ async def test_a_popped_item_stays_claimed_until_any_stream_ends_its_claim(site,
         for _ in range(2):
             assert values(await talk(**{end: call.response.claims})) == []
         assert values(await talk("LRANGE k 0 -1")) == [left]
+
+
+@pytest.mark.parametrize("end", ["confirmed", "returned"])
+async def test_a_repeated_move_takes_one_item_which_stays_at_its_destination(site, end):
+    async with talking(site) as talk:
+        await talk("RPUSH k a b")
+        call = Call(site, talk, "LMOVE k to LEFT RIGHT")
+        assert [await call(), await call()] == [b"a", b"a"]
+        assert values(await talk(**{end: call.response.claims})) == []
+        assert values(await talk("LRANGE k 0 -1", "LRANGE to 0 -1")) == [[b"b"], [b"a"]]
+
+
+async def test_a_move_whose_claim_comes_after_its_end_puts_the_item_back(site, monkeypatch):
+    host, pop = site.redis.host, claims.pop
+
+    def slow_pop(home, *arguments):
+        popped = yield from pop(home, *arguments)
+        host.clock.observe(home.session.terms.until + 1, host.wall_ms())
+        return popped
+
+    async with talking(site) as talk:
+        await talk("RPUSH k a b")
+        monkeypatch.setattr(claims, "pop", slow_pop)
+        assert await Call(site, talk, "LMOVE k to LEFT RIGHT")() == "UNCERTAIN"
+        await until(lambda: site.redis.is_idle)
+        assert values(await talk("LRANGE k 0 -1", "LRANGE to 0 -1")) == [[b"a", b"b"], []]
+
+
+async def test_a_member_that_an_attempt_has_only_chosen_goes_to_one_pop(site, monkeypatch):
+    write_notes = member_pops.write_notes
+
+    def interrupted(*arguments):
+        yield from write_notes(*arguments)
+        monkeypatch.undo()
+        raise member_pops.CommandError("the node has died", "UNCERTAIN")
+
+    async with talking(site) as talk:
+        call = Call(site, talk, "BZPOPMIN k 1")
+        await talk("ZADD k 1 a 2 b")  # The members are newer than the call, as after a wait.
+        monkeypatch.setattr(member_pops, "write_notes", interrupted)
+        assert await call() == "UNCERTAIN"
+        assert values(await talk("ZPOPMIN k")) == [[b"a", 1]]
+        assert [await call(), await call()] == [[b"k", b"b", 2]] * 2
+
+
+async def test_pops_of_a_set_that_run_as_one_each_find_their_own_member_again(site):
+    async with talking(site) as talk:
+        await talk("SADD k a b c d e")
+        latch, end = hold(site, "SPOP k"), in_ms(site, 20_000)
+        attempts = [pb.Attempt(call_id=os.urandom(8), began=in_ms(site, 0)) for _ in range(3)]
+        for number, attempt in enumerate(attempts, start=1):
+            talk.send("SPOP k", until=end, attempt=attempt, id=number)
+        await until(lambda: site.redis.grpc.running == 3)
+        site.node.latches.release(latch)
+        responses = sorted([await talk.responses.get() for _ in attempts], key=lambda x: x.id)
+        for response, attempt in zip(responses, attempts, strict=True):
+            attempt.number = 1
+            assert values(await talk("SPOP k", until=end, attempt=attempt)) == values(response)
+        assert len({values(each)[0] for each in responses}) == 3
+        assert values(await talk("SCARD k")) == [2]
+
+
+@pytest.mark.parametrize(
+    ("fill", "pop", "found", "meanwhile", "read", "left"),
+    [
+        ("HSET k f new", "HDEL k f", b"new", ["HSET k f next"], "HGET k f", b"next"),
+        ("HINCRBY k f 6", "HDEL k f", b"6", ["HINCRBY k f 1"], "HGET k f", b"1"),
+        ("HINCRBY k f 6", "HDEL k f", b"6", ["HINCRBY k f 1", "HDEL k f"] * 6, "HGET k f", None),
+        ("ZADD k 2.5 a", "ZREM k a", score_text(2.5), ["ZINCRBY k 1 a"], "ZSCORE k a", 1),
+    ],
+)
+async def test_every_attempt_of_a_pop_by_name_returns_a_value_that_its_client_has_not_read(
+    site, fill, pop, found, meanwhile, read, left
+):
+    async with talking(site) as talk:
+        await talk(fill)
+        call = Call(site, talk, pop, known_digest=digest_of(b"old"))
+        assert (await call(), call.response.replaced_value) == (1, found)
+        await talk(*meanwhile)
+        assert (await call(), call.response.replaced_value) == (1, found)
+        assert values(await talk(read)) == [left]
+
+
+@pytest.mark.site(value_bytes=1_024)
+async def test_a_pop_by_name_leaves_an_unread_value_that_is_too_large_to_keep(site):
+    async with talking(site) as talk:
+        await talk(("HSET", "k", "f", large := bytes(1_024)))
+        call = Call(site, talk, "HDEL k f", known_digest=digest_of(b"old"))
+        assert (await call(), call.response.replaced_value) == (0, large)
+        assert await Call(site, talk, "HDEL k f", known_digest=digest_of(large))() == 1
+
+
+async def test_a_pop_by_name_that_loses_its_latch_keeps_the_increments_made_meanwhile(
+    site, monkeypatch
+):
+    write_notes = named_pops.write_notes
+
+    def stalled(*arguments):
+        yield site.connect()("HINCRBY", "k", "f", 4)
+        return (yield from write_notes(*arguments))
+
+    async with talking(site) as talk:
+        await talk("HINCRBY k f 1")
+        lose_latches(monkeypatch)
+        monkeypatch.setattr(named_pops, "write_notes", stalled)
+        assert await Call(site, talk, "HDEL k f", known_digest=digest_of(b"1"))() == "TRYAGAIN"
+        assert values(await talk("HGET k f")) == [b"5"]
 
 
 @pytest.mark.parametrize(

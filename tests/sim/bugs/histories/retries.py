@@ -59,6 +59,26 @@ def the_reply_of_a_pop_is_lost():
     yield "&queue.list", ONSET_US + 10_000, _SICK, "popleft"
 
 
+@history(_play, "a retried move has a new command id", fault="lost replies")
+def the_reply_of_a_move_is_lost():
+    yield "&queue.list", _FILLED_US, _SICK, "append j1", "append j2"
+    yield "&queue.list", ONSET_US + 10_000, _SICK, "move"
+
+
+@history(_play, "a retried pop of a member ignores its notes", fault="lost replies")
+def the_reply_of_a_sorted_sets_pop_is_lost():
+    yield "&queue.zset", _FILLED_US, _SICK, "put j1 1", "put j2 2"
+    yield "&queue.zset", ONSET_US + 10_000, _SICK, "pop_min"
+
+
+@history(_play, "a retried pop of a count trusts the record", fault="lost replies")
+def a_count_begins_again_before_its_pop_is_retried():
+    for at_us in _TIMES_US:
+        yield f"&till.hash.{at_us}", _FILLED_US, _SICK, "incr n 1"
+        yield f"&till.hash.{at_us}", at_us - 5_000, _SICK, "take n"
+        yield f"&till.hash.{at_us}", ONSET_US + 60_000, _HEALTHY, "incr n 4"
+
+
 @history(_play, "a retried increment has no running total", fault="lost replies")
 def the_reply_of_an_increment_is_lost():
     yield "&counter.hash", _FILLED_US, _SICK, "incr n 1"
