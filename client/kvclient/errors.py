@@ -143,10 +143,9 @@ class Uncertain(KVError):
     Call `resolve` to complete the write. A repeated call would be a new write: a put or a delete
     could replace another client's later value, and an increment or a pop could apply twice.
 
-    Writes to typed keys can be resolved too, except for pushes, `move`, a set's `pop`, `pop_min`,
-    `pop_max`, a list's `remove`, `trim` and assignment, and scripts. Those are applied at most
-    once, so read the key to find out. Repeat a collection's `delete_range`, and a change of the
-    cluster, its keyspaces or its users.
+    Writes to typed keys can be resolved too, except for pushes, a list's `remove`, `trim` and
+    assignment, and scripts. Those are applied at most once, so read the key to find out. Repeat a
+    collection's `delete_range`, and a change of the cluster, its keyspaces or its users.
 
     Attributes:
         entry: The entry that an uncertain `claim` may have removed. None after other calls.

@@ -77,7 +77,7 @@ def by_move(db, worker):
 
 
 QUEUES = {
-    "move": (lambda db, job: db.list("jobs").append(job), by_move),
+    "move": (lambda db, job: db.list("jobs").append(job, timeout=3), by_move),
     "set": (lambda db, job: db.set("jobs").add(job), lambda db, _: (db.set("jobs").pop(), None)),
     "sorted set": (
         lambda db, job: db.sorted_set("jobs").put(job, int(job)),

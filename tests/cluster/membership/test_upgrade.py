@@ -843,6 +843,25 @@ def test_commands_stay_isolated_while_only_some_nodes_compare_leaves(released: R
 
 
 @pytest.mark.long
+def test_moves_and_pops_succeed_at_every_step_of_an_upgrade(released: Released) -> None:
+    nodes = released("0.7.0")
+    for upgraded in ("", *nodes.ids):
+        if upgraded:
+            upgrade(nodes, upgraded)
+        with nodes.client(timeout=60) as db:
+            for key in (f"{upgraded}:{number}" for number in range(12)):
+                db.list(f"l{key}").append(b"a")
+                db.set(f"s{key}").add(b"b")
+                db.sorted_set(f"z{key}").put(b"c", 1)
+                db.hash(f"h{key}").incr("d", 6)
+                assert db.list(f"l{key}").move(f"m{key}", wait=1) == db.list(f"m{key}")[0] == b"a"
+                assert db.set(f"s{key}").pop() == b"b"
+                assert db.sorted_set(f"z{key}").pop_min(wait=1) == (b"c", 1)
+                assert db.hash(f"h{key}").pop("d") == b"6"
+    assert_no_node_crashed(nodes)
+
+
+@pytest.mark.long
 def test_isolation_can_be_turned_off_only_without_nodes_of_0_3_0(
     released: Released, tmp_path: Path
 ) -> None:

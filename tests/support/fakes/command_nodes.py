@@ -49,14 +49,17 @@ class Node:
         run_s: How long the commands take.
         round_trip_s: How long any response takes.
         is_old: Whether the node behaves as releases before 0.7.0 do.
+        recognises_takes: As in `CommandsResponse`.
         fields: Further fields of the responses.
     """
 
     is_writable = True
 
-    def __init__(self, answer, *, run_s=0, round_trip_s=0.001, is_old=False, **fields):
+    def __init__(
+        self, answer, *, run_s=0, round_trip_s=0.001, is_old=False, recognises_takes=False, **fields
+    ):
         self.answer, self.run_s, self.round_trip_s = answer, run_s, round_trip_s
-        self.is_old, self.fields = is_old, fields
+        self.is_old, self.recognises_takes, self.fields = is_old, recognises_takes, fields
         self.is_frozen = False
         self._unread = []
         self.messages = []
@@ -110,7 +113,7 @@ class Node:
 
     def _respond(self, fields):
         self.received_at = now = asyncio.get_running_loop().time()
-        response = pb.CommandsResponse(**fields)
+        response = pb.CommandsResponse(**fields, recognises_takes=self.recognises_takes)
         if not self.is_old:
             response.wall_ms = _EPOCH_MS + int(1_000 * now)
             response.hlc = response.wall_ms << LOGICAL_BITS

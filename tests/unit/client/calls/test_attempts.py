@@ -172,6 +172,20 @@ def test_a_pop_is_not_repeated_if_either_node_is_too_old_to_know_its_id(ages):
     assert (type(error), other.requests) == (kvclient.Uncertain, [])
 
 
+@pytest.mark.parametrize("command", ["LMOVE k to LEFT RIGHT", "SPOP k", "BZPOPMIN k 1"])
+@pytest.mark.parametrize(("first", "second"), [(True, True), (True, False), (False, True)])
+def test_a_move_or_the_pop_of_a_member_is_repeated_only_among_nodes_that_recognise_it(
+    command, first, second
+):
+    nodes = Node(DIES, recognises_takes=first), Node(ONE, recognises_takes=second)
+    result, _ = run(nodes, command, timeout_s=2)
+    assert bool(nodes[0].requests[0].attempt.call_id) == first
+    if first and second:
+        assert (result, nodes[1].requests[0].attempt.number) == (1, 1)
+    else:
+        assert (type(result), nodes[1].requests) == (kvclient.Uncertain, [])
+
+
 @pytest.mark.parametrize(
     ("command", "terms"), [("HSET k f v", {"ttl": 60}), ("HLEN k", {"r": 1})], ids=["ttl", "r"]
 )
