@@ -62,6 +62,12 @@ def _move_forgets_its_claim() -> Sequence[Place]:
     return [(takers, "_command_id", lambda session: session.host.random.randbytes(12))]
 
 
+@mutant("a move does not store its item", breaks="17-moved-once")
+def _no_delivery() -> Sequence[Place]:
+    """The caller gets the item, but its own list does not."""
+    return [(claims, "deliver", lambda *_: iter(()))]
+
+
 @mutant("a retried pop of a member ignores its notes", breaks="17-job-stays")
 def _no_notes() -> Sequence[Place]:
     """The retry of a set's pop finds no note, and removes a second member."""

@@ -59,7 +59,12 @@ def the_reply_of_a_pop_is_lost():
     yield "&queue.list", ONSET_US + 10_000, _SICK, "popleft"
 
 
-@history(_play, "a retried move has a new command id", fault="lost replies")
+@history(
+    _play,
+    "a retried move has a new command id",
+    "a move does not store its item",
+    fault="lost replies",
+)
 def the_reply_of_a_move_is_lost():
     yield "&queue.list", _FILLED_US, _SICK, "append j1", "append j2"
     yield "&queue.list", ONSET_US + 10_000, _SICK, "move"
