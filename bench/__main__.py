@@ -342,6 +342,37 @@ def redis_libraries(arguments: argparse.Namespace) -> int:
     return int(any(row["lost"] or row["stale"] for row in rows if row["store"] == "kvnode"))
 
 
+def job_libraries(arguments: argparse.Namespace) -> int:
+    """Print how each job library runs a backlog. Return 1 if a healthy store lost a job."""
+    from bench.job_libraries import comparison  # noqa: PLC0415 (redis-py is optional)
+
+    plan = comparison.Plan(
+        jobs=arguments.jobs, quiet_s=arguments.quiet_s, socket_timeout_s=arguments.socket_timeout_s
+    )
+    shown, rows = tee(
+        comparison.measure(plan, arguments.libraries, arguments.settings, _print_line)
+    )
+    _show_rows("job-libraries", arguments, shown)
+    return int(any(row["lost"] for row in rows if row["setting"] != "kvnode-kill"))
+
+
+def job_backlogs(arguments: argparse.Namespace) -> int:
+    """Print the largest backlog that each job library's script hands over."""
+    from bench.job_libraries import comparison  # noqa: PLC0415 (redis-py is optional)
+
+    rows = comparison.largest_backlogs(
+        arguments.libraries, arguments.sizes, arguments.socket_timeout_s, _print_line
+    )
+    return _show_rows("job-backlogs", arguments, rows)
+
+
+def job_recovery(arguments: argparse.Namespace) -> int:
+    """Print how soon Celery and rq resume after a freeze, and how long Celery takes to stop."""
+    from bench.job_libraries import recovery  # noqa: PLC0415 (it needs the test environment)
+
+    return _show_rows("job-recovery", arguments, recovery.measure(arguments.tasks))
+
+
 def _show_rows(kind: str, arguments: argparse.Namespace, measured: Iterable[dict[str, Any]]) -> int:
     """Describe the machine while it is still idle, and then print each row as it is measured."""
     head = {"format": report.FORMAT, "kind": kind, "machine": _machine(arguments.dir)}
@@ -431,9 +462,11 @@ def draw(arguments: argparse.Namespace) -> int:
     kept = [(path.name, _read(path)) for path in arguments.files]
     for path in page.write(kept, arguments.to, form=arguments.form, only=arguments.plots):
         print(path)
+    text = (arguments.to / page.PAGE).read_text()
     if readme := arguments.readme:
-        text = (arguments.to / page.PAGE).read_text()
         readme.write_text(headlines.updated_readme(readme.read_text(), text))
+    if recipes := arguments.recipes:
+        recipes.write_text(headlines.updated_recipes(recipes.read_text(), text))
     return 0
 
 
@@ -468,6 +501,9 @@ _DOES = {
     "regions": between_regions,
     "resp": redis_protocol,
     "redis-clients": redis_libraries,
+    "job-libraries": job_libraries,
+    "job-backlogs": job_backlogs,
+    "job-recovery": job_recovery,
     "types": typed_keys,
     "page": draw,
     "top": top,

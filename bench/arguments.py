@@ -13,6 +13,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from bench import bulk, cas, data_types, feed, isolation, profiler, web_calls
 from bench.compare import FIGURES
+from bench.job_libraries.libraries import LIBRARIES, SETTINGS
 from bench.redis_clients import scenario
 from bench.target import SYSTEMS
 from kvnode.bench import keys
@@ -61,6 +62,7 @@ def _add_page(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("files", nargs="+", type=Path, metavar="FILE")
     parser.add_argument("--to", type=Path, required=True, metavar="DIR")
     parser.add_argument("--readme", type=Path, metavar="FILE", help="update its headline table too")
+    parser.add_argument("--recipes", type=Path, metavar="FILE", help="update its costs per job too")
     parser.add_argument(
         "--form", choices=("svg", "png"), default="svg", help="image format of the plots"
     )
@@ -179,6 +181,38 @@ def _add_shop(parser: argparse.ArgumentParser) -> None:
     add("--seconds", type=_duration, default=15.0, help="duration of each run")
     add("--timeout-s", type=_duration, default=10.0, help="for an operation with its retries")
     add("--down-after-ms", type=_positive, default=1_000, help="Sentinel's down-after-milliseconds")
+    add("--json", type=Path, metavar="FILE", help="save the results")
+    parser.set_defaults(dir=None)
+
+
+def _add_job_libraries(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("--settings", nargs="+", choices=SETTINGS, default=SETTINGS, help="the stores and faults")
+    add("--jobs", type=_positive, default=3_000, metavar="N", help="jobs that are due at once")
+    add("--quiet-s", type=_duration, default=45.0, help="how long to wait for the next job")
+    _add_job_options(parser, [*LIBRARIES])
+
+
+def _add_job_backlogs(parser: argparse.ArgumentParser) -> None:
+    sizes = [500 << doublings for doublings in range(8)]
+    parser.add_argument(
+        "--sizes", type=_several(_positive), default=sizes, metavar="N,...", help="backlogs to try"
+    )
+    _add_job_options(parser, [name for name, each in LIBRARIES.items() if each.has_backlog_script])
+
+
+def _add_job_recovery(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("--tasks", type=_positive, default=500, metavar="N", help="delayed tasks to hand back")
+    add("--json", type=Path, metavar="FILE", help="save the results")
+    parser.set_defaults(dir=None)
+
+
+def _add_job_options(parser: argparse.ArgumentParser, libraries: Sequence[str]) -> None:
+    parser.formatter_class = argparse.ArgumentDefaultsHelpFormatter
+    add = parser.add_argument
+    add("--libraries", nargs="+", choices=libraries, default=libraries, help="the libraries")
+    add("--socket-timeout-s", type=_duration, help="replaces redis-py's default socket_timeout")
     add("--json", type=Path, metavar="FILE", help="save the results")
     parser.set_defaults(dir=None)
 
@@ -495,6 +529,9 @@ _COMMANDS: Mapping[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] =
     "regions": ("measure two regions, without and with a delay between them", _add_regions),
     "resp": ("measure redis-benchmark on kvnode, beside kvclient and Redis", _add_resp),
     "redis-clients": ("run Redis libraries while nodes fail, beside Sentinel", _add_redis_clients),
+    "job-libraries": ("run a backlog of jobs through each job library", _add_job_libraries),
+    "job-backlogs": ("find the largest backlog that a job library can take", _add_job_backlogs),
+    "job-recovery": ("time Celery and rq after a freeze, and Celery's stop", _add_job_recovery),
     "types": ("measure large sorted sets, typed writes and HyperLogLogs", _add_types),
     "page": ("generate a Markdown page with plots from result files", _add_page),
     "top": ("list the most expensive functions in raw profiles", _add_top),

@@ -1,8 +1,10 @@
 """Copies the main comparisons with etcd from the results page to the table in the README.
 
+It also copies the cost per job of each job library to the table in the Redis recipes.
+
 Invariants:
 - Each figure is one unchanged cell of the page, and its row links to that cell's section.
-- The table has at most eight rows, and keeps those in which kvnode is behind.
+- The README's table has at most eight rows, and keeps those in which kvnode is behind.
 - A comparison is left out unless one section has measured both stores.
 """
 
@@ -70,6 +72,20 @@ def updated_readme(text: str, page: str) -> str:
     text, found = re.subn(re.escape(_README_HEAD) + r"(\|.*\n)*", _README_HEAD + rows, text)
     if not found:
         raise BenchError("the README has no table that compares kvnode with etcd")
+    return text
+
+
+def updated_recipes(text: str, page: str) -> str:
+    """Return the text of the Redis recipes with the costs per job of the results page.
+
+    A library's row begins with its name, and has its version and its cost in the next two cells.
+    """
+    for section in page.split("\n## "):
+        for row in _table(section) if "Data: `job-libraries.json" in section else ():
+            if row["setting"] == "kvnode":
+                cells = rf"^(\| {row['library']} \|)[^|]*\|[^|]*\|"
+                figures = rf"\1 {row['version']} | {row['ms per job']} |"
+                text = re.sub(cells, figures, text, flags=re.MULTILINE | re.IGNORECASE)
     return text
 
 

@@ -385,6 +385,45 @@ def _redis_clients(name: str, document: Document) -> tuple[list[str], list[Plot]
     return [*lines, *_markdown_tables([report.tabulated(document["rows"])])], []
 
 
+def _job_libraries(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    about = (
+        "One producer schedules the jobs, which are all due when one worker starts. In\n"
+        "`kvnode-kill`, the worker's node is killed halfway. `redis` is one redis-server with its\n"
+        "default settings, which neither replicates nor syncs writes. Each row is one run. The\n"
+        "[guide](../README.md#job-libraries) explains the method and the columns.\n"
+    )
+    lines = [_heading("Job libraries"), about + _about_socket_timeout(document)]
+    return [*lines, *_markdown_tables([report.tabulated(document["rows"])])], []
+
+
+def _job_backlogs(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    sizes = listed([f"{size:,}" for size in document["settings"]["sizes"]])
+    about = (
+        "Each library's own script takes a backlog of due jobs from three healthy nodes. The\n"
+        f"backlogs have {sizes} jobs.\n"
+        "A library's run ends at the first failure, or after a handover of more than 30 s.\n"
+    )
+    lines = [_heading("Largest backlog of a job library"), about + _about_socket_timeout(document)]
+    return [*lines, *_markdown_tables([report.tabulated(document["rows"])])], []
+
+
+def _about_socket_timeout(document: Document) -> str:
+    if timeout_s := document["settings"]["socket_timeout_s"]:
+        return f"huey, dramatiq and saq have a `socket_timeout` of {timeout_s:g} s.\n"
+    return "`socket_timeout` has redis-py's default, which is 5 s from version 8 and none before.\n"
+
+
+def _job_recovery(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    about = (
+        "The programs are those of the [recipes](../../docs/redis/recipes.md#job-queues). The\n"
+        "frozen node is the one that the producer and the worker use. They have resumed once\n"
+        "three more jobs have run and a result has been read. Workers hand back their delayed\n"
+        "tasks between SIGTERM and their exit. Each row is one run.\n"
+    )
+    lines = [_heading("Recovery of Celery and rq"), about]
+    return [*lines, *_markdown_tables([report.tabulated(document["rows"])])], []
+
+
 def _sick_node(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     settings = document["settings"]
     about = (
@@ -449,6 +488,9 @@ _SECTIONS = {
     "feed": _feed,
     "cache": _hit_rates,
     "redis-clients": _redis_clients,
+    "job-libraries": _job_libraries,
+    "job-backlogs": _job_backlogs,
+    "job-recovery": _job_recovery,
     "regions": _regions,
     "types": _data_types,
 }

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Repeats every measurement, and replaces the page, data and plots in this directory, and the table in
-# the project's README. It takes about 80 minutes, and needs an otherwise idle machine.
+# Repeats every measurement, and replaces the page, data and plots in this directory, and the figures in
+# the project's README and the Redis recipes. It takes about 100 minutes, and needs an otherwise idle machine.
 #
 #     make.sh            measure the committed tree
 #     make.sh STEP...    measure only these steps, and keep the other results on the page
@@ -39,7 +39,7 @@ if [[ ! $is_smoke ]]; then
     # Overwriting a tracked result file would mark all later steps as made with uncommitted changes.
     new=$(git rev-parse --git-path "bench-results-$(git rev-parse HEAD)")
     to=bench/results
-    readme=(--readme README.md)
+    readme=(--readme README.md --recipes docs/redis/recipes.md)
 else
     to=$(mktemp -d) || exit
     new=$to/new
@@ -60,6 +60,9 @@ uses synced isolation resp redis-clients shop cache && checks+=('import redis')
 uses isolation resp && tools+=(redis-benchmark redis-cli)
 uses own && tools+=(go) checks+=('from bench.peers import own_etcd; own_etcd.built()')
 uses redis-clients && tools+=(go node npm) checks+=('import django, flask_session')
+uses job-libraries && tools+=(redis-server)
+uses job-libraries job-backlogs &&
+    checks+=('from bench.job_libraries.libraries import LIBRARIES as L; [L[n].install() for n in L]')
 uses sick && tools+=(strace)
 uses cassandra && tools+=(java) checks+=('from bench.peers import cassandra; cassandra.fetched()')
 for tool in "${tools[@]}"; do
@@ -102,6 +105,9 @@ step cas cas --systems kvnode,etcd --seconds 0.8 --rounds 7 -- --seconds 0.1 --w
 step isolation isolation --seconds 1 --rounds 7 -- --seconds 0.1 --rounds 1
 step resp resp --seconds 0.6 -- --seconds 0.05 --rounds 1
 step redis-clients redis-clients --pause-ms 400 --timeout-s 10 -- --clients redis-py --failures 1 --down-s 0 --pause-ms 10
+step job-libraries job-libraries --socket-timeout-s 60 -- --jobs 20 --libraries huey --quiet-s 5
+step job-backlogs job-backlogs -- --sizes 20
+step job-recovery job-recovery -- --tasks 5
 step single single --rounds 3 -- --keys 20 --rounds 1
 step web-calls web-calls --baseline "${BASELINE-}" -- --callers 4 --keys 8 --seconds 0.01 --rounds 1
 step shop shop -- --callers 4 --processes 2 --seconds 1 --faults none kill

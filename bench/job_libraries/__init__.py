@@ -1,0 +1,1 @@
+"""Benchmarks of job libraries that use Redis, with their real workers."""
