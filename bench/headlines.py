@@ -78,14 +78,14 @@ def updated_readme(text: str, page: str) -> str:
 def updated_recipes(text: str, page: str) -> str:
     """Return the text of the Redis recipes with the costs per job of the results page.
 
-    A library's row begins with its name, and has its version and its cost in the next two cells.
+    The first row that begins with a library's name gets its version and cost in the next two cells.
     """
     for section in page.split("\n## "):
         for row in _table(section) if "Data: `job-libraries.json" in section else ():
             if row["setting"] == "kvnode":
                 cells = rf"^(\| {row['library']} \|)[^|]*\|[^|]*\|"
                 figures = rf"\1 {row['version']} | {row['ms per job']} |"
-                text = re.sub(cells, figures, text, flags=re.MULTILINE | re.IGNORECASE)
+                text = re.sub(cells, figures, text, count=1, flags=re.MULTILINE | re.IGNORECASE)
     return text
 
 

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 
+from bench import __main__ as command
+from bench import page
 from bench.failover import Loss, Plan
 from kvnode.bench.results import Window
 from tests.unit.bench.builders import some_figures
@@ -31,3 +34,10 @@ MACHINE = {
     "sync_p50_ms": 0.18,
     "load_average": 0.1,
 }
+
+
+def page_of(words: list[str], folder: Path, status: int = 0) -> str:
+    """Run a benchmark command, and return the page for its result file."""
+    kept = folder / "result.json"
+    assert command.main([*words, "--json", str(kept)]) == status
+    return page.render([(kept.name, command._read(kept))])[0]

@@ -14,7 +14,7 @@ from bench.job_libraries import comparison
 from bench.job_libraries.libraries import LIBRARIES
 from bench.target import BenchError
 from tests.support.workloads.job_queues import PAGE
-from tests.tooling.bench.test_page import page_of
+from tests.tooling.bench.results import page_of
 
 pytestmark = pytest.mark.slow
 

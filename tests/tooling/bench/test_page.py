@@ -31,7 +31,7 @@ from bench import (
 from bench.__main__ import main
 from bench.arguments import parser
 from bench.redis_clients import scenario, stores
-from tests.tooling.bench.results import MACHINE, a_loss
+from tests.tooling.bench.results import MACHINE, a_loss, page_of
 from tests.unit.bench.builders import a_job, a_result
 
 pytestmark = pytest.mark.slow
@@ -171,13 +171,6 @@ def test_readme_leaves_out_a_comparison_that_lacks_one_of_the_stores() -> None:
     rows = [("kvnode", "frozen", 0), ("kvnode", "stalled_syncs", 1), ("etcd", "stalled_syncs", 928)]
     assert table(*rows) == []
     assert table(*rows, ("etcd", "frozen", 922)) == [["0", "922"]]
-
-
-def page_of(words: list[str], folder: Path, status: int = 0) -> str:
-    """Run a benchmark command, and return the page for its result file."""
-    kept = folder / "result.json"
-    assert main([*words, "--json", str(kept)]) == status
-    return page.render([(kept.name, command._read(kept))])[0]
 
 
 @pytest.mark.parametrize("kind", ["scale-out", "saturation"])
