@@ -4,6 +4,7 @@ Invariants:
 - Each command is checked as if the script's caller had sent it.
 - A script that fails after its first write never gets an error which says that nothing was applied.
   It may return an OOM of its own, such as one that it has caught before that write.
+- If a script's reply is lost, its pops are undone only if it has written nothing else.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from kvnode.redis.isolation.buffer import Load, NeedsLocks, fits, run_atomically
 from kvnode.redis.isolation.locks import Locks, require_allowed, run_locked
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.replies import CommandError, Reply, WrongArity
-from kvnode.redis.state.session import Session
+from kvnode.redis.state.session import FollowUp, Session
 from kvnode.redis.values.access import is_usable
 from kvnode.redis.values.latching import (
     contended,
@@ -40,6 +41,7 @@ _KEYLESS_WRITES = frozenset({"FLUSHALL", "FLUSHDB", "PUBLISH", "SPUBLISH"})
 _KEYLESS_READS = frozenset(
     {"DBSIZE", "ECHO", "INFO", "KEYS", "PING", "RANDOMKEY", "SCAN", "SELECT", "TIME"}
 )
+_LIST_POPS = frozenset({"BLMPOP", "BLPOP", "BRPOP", "LMPOP", "LPOP", "RPOP"})
 _NOT_APPLIED = ("NOREPLICAS", "OOM", "TRYAGAIN")
 """The codes after which a client may repeat a command, because it has had no effect."""
 _RESTART_AFTER_MS = 50
@@ -62,13 +64,14 @@ class Calls:
         names: Sequence[Name] = (),
         load: Load | None = None,
     ) -> None:
-        self.session = replace(session, may_block=False, watch=None)
+        self.session = replace(session, may_block=False, watch=None, follow_ups=[])
         """A copy, so that the script's SELECT does not outlast it."""
         self._is_read_only, self._locks, self._names = is_read_only, locks, names
         self._key, self._load = names[0].key if names else None, load
         self._may_restart = session.may_block  # A transaction around it may have written.
         self.has_written = False
         """Whether a write has begun that stays if the script is stopped."""
+        self._may_have_stored_items = False
         self.has_failed = False
         """Whether a command has failed in the store since the first write began."""
 
@@ -101,11 +104,18 @@ class Calls:
                 except CommandError as error:
                     return error
                 self.has_written = True
+                self._may_have_stored_items |= command.name not in _LIST_POPS
                 on_write()
         reply = yield from run_alone(self.session, arguments)
         if self.has_written and isinstance(reply, CommandError):
             self.has_failed |= reply.code in (*_NOT_APPLIED, "UNCERTAIN")
         return reply
+
+    def follow_ups(self) -> list[FollowUp]:
+        """Return the work that must follow the script's reply."""
+        if self._may_have_stored_items:  # An item that returned to its list would exist twice.
+            return [each._replace(if_lost=None) for each in self.session.follow_ups]
+        return self.session.follow_ups
 
     def has_rights(self, arguments: list[bytes]) -> Reply:
         """Return whether the caller has the rights for a command, or an error."""
@@ -179,6 +189,8 @@ def run_script(
             reply = yield from body(calls)
         except CommandError as error:
             raise _uncertain(error) if calls.has_written else error from None
+        finally:
+            session.follow_ups += calls.follow_ups()
         code = reply.code if isinstance(reply, CommandError) else ""
         is_misleading = calls.has_failed if code == "OOM" else code in _NOT_APPLIED
         return _uncertain(reply) if is_misleading and calls.has_written else reply

@@ -10,6 +10,7 @@ from kvnode.redis.procedures.steps import sleep
 from kvnode.redis.typed.keys import TypedKey
 from kvnode.redis.typed.lists.home import HomeList
 from kvnode.redis.values import leases
+from tests.support.clients.resp import packed
 from tests.unit.redis.builders import PATIENT, fails
 from tests.unit.runtime.builders import until
 
@@ -83,6 +84,23 @@ async def test_the_items_that_a_long_run_has_popped_are_not_served_again(
     commands = [("EVAL", script, 1, "k")] if is_script else ["MULTI", *["LPOP k"] * 40, "EXEC"]
     assert (await redis.pipeline(*commands))[-1] == items
     assert await redis("LLEN", "k") == 0
+
+
+@pytest.mark.parametrize(
+    ("use", "left"), [("redis.call('sadd', 's', item)", [[], [b"a"]]), ("", [[b"a"], []])]
+)
+@pytest.mark.site(**PATIENT)
+async def test_an_item_is_in_one_place_after_the_client_of_its_script_has_given_up(
+    site, monkeypatch, use, left
+):
+    redis, caller = site.connect(), site.connect()
+    await redis("RPUSH", "k", "a")
+    delay(monkeypatch, scripts, "run_alone", 0.05)
+    caller.send(packed("EVAL", f"local item = redis.call('lpop', 'k') {use} return item", 0))
+    await until(lambda: any(each.has_written for each in site.redis.host.workers.busy))
+    caller.close()
+    await until(lambda: site.redis.is_idle)
+    assert await redis.pipeline("LRANGE k 0 -1", "SMEMBERS s") == left
 
 
 @pytest.mark.site(max_skew_ms=1_000, timeout_ms=500)
