@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from itertools import zip_longest
 
 from kvnode.core.typed_keys import KeyType
 from kvnode.redis.execution.admission import admit_result
@@ -36,7 +37,7 @@ from kvnode.redis.typed.keys import (
     in_order_of_writing,
     member_id,
 )
-from kvnode.redis.typed.member_pops import earlier_pop, note_choice
+from kvnode.redis.typed.member_pops import earlier_pop, note_choices
 from kvnode.redis.typed.member_scans import (
     RANDOM_DIFFERENCES,
     SCAN_DIFFERENCES,
@@ -161,9 +162,8 @@ def _pop(session: Session, name: bytes, count: int) -> Steps[list[bytes]]:
 
 def _take_all(key: TypedKey, members: list[Member], taken: list[bytes]) -> Steps[None]:
     """Try to remove members, and add to `taken` those that this command has removed."""
-    attempts = dict.fromkeys(key.session.terms.attempts)  # A shared call has one for each member.
-    unserved = (each for each in attempts if each.call_id and each.popped is None)
-    outcomes = yield from together([_take(key, each, next(unserved, None)) for each in members])
+    attempts = yield from note_choices(key, [each.value for each in members])
+    outcomes = yield from together([_take(key, *pair) for pair in zip_longest(members, attempts)])
     taken += [x.value for x, outcome in zip(members, outcomes, strict=True) if outcome is True]
     if errors := [each for each in outcomes if isinstance(each, CommandError)]:
         raise max(errors, key=lambda error: error.code == "UNCERTAIN")
@@ -171,7 +171,6 @@ def _take_all(key: TypedKey, members: list[Member], taken: list[bytes]) -> Steps
 
 def _take(key: TypedKey, member: Member, attempt: Attempt | None) -> Steps[bool | CommandError]:
     try:
-        yield from note_choice(key, member.value, attempt)
         is_taken = yield from key.remove_if_unchanged(member, attempt)
     except CommandError as error:
         return error

@@ -8,7 +8,7 @@ Invariant: a retry chooses a member only when no earlier attempt has removed one
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from kvnode.redis.procedures.steps import Steps
@@ -20,16 +20,24 @@ from kvnode.redis.values.rewrites import LOST_RECEIPT, Target, has_rewritten
 from kvproto.formats.reasons import Reason
 
 
-def note_choice(key: TypedKey, value: bytes, attempt: Attempt | None) -> Steps[None]:
-    """Record the stored value that a pop with a call id is going to remove conditionally.
+def note_choices(key: TypedKey, values: Iterable[bytes]) -> Steps[list[Attempt]]:
+    """Record the stored values that a pop is going to remove conditionally.
+
+    Returns:
+        The attempt that must remove each value, or none if the pop has no call id. A shared call
+        has an attempt for each of its commands.
 
     Raises:
-        CommandError: The note may be missing.
+        CommandError: A note may be missing.
     """
-    if attempt is not None:
-        # A member that was added while the pop waited has no receipts from the call's beginning.
-        note = {note_of(attempt.call_id, attempt.number): value}
-        attempt.began = yield from write_notes(key.session, key.key, note)
+    attempts = dict.fromkeys(key.session.terms.attempts)
+    unserved = (each for each in attempts if each.call_id and each.popped is None)
+    if chosen := dict(zip(unserved, values, strict=False)):
+        notes = {note_of(each.call_id, each.number): value for each, value in chosen.items()}
+        version = yield from write_notes(key.session, key.key, notes)
+        for each in chosen:  # A member that is newer than the call has no receipts from its start.
+            each.began = version
+    return [*chosen]
 
 
 def earlier_pop(key: TypedKey, name_of: Callable[[bytes], bytes]) -> Steps[bytes | None]:

@@ -13,7 +13,7 @@ from kvnode.redis.procedures.steps import Steps, together
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.keys import TypedKey
-from kvnode.redis.typed.member_pops import earlier_pop, note_choice
+from kvnode.redis.typed.member_pops import earlier_pop, note_choices
 from kvnode.redis.typed.zsets.layout import Interval, Scored, member_name, scored_in
 from kvnode.redis.typed.zsets.reads import IndexReader, Selection
 from kvnode.redis.typed.zsets.writes import after_removal, rescore
@@ -81,7 +81,7 @@ def _take_all(key: TypedKey, candidates: list[Scored], popped: list[Scored]) -> 
 def _take(key: TypedKey, candidate: Scored) -> Steps[bool | CommandError]:
     """Remove a member if it still has its score. Return whether this call has removed it."""
     try:
-        yield from note_choice(key, candidate.value, key.session.terms.identified)
+        yield from note_choices(key, [candidate.value])
         before, _ = yield from rescore(
             key, candidate.member, lambda score: None if score == candidate.score else score
         )
