@@ -13,6 +13,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import redis
+from redis.backoff import ConstantBackoff
+from redis.retry import Retry
+from redis.sentinel import SentinelManagedConnection
+
 _SETTINGS = json.loads(os.environ["BENCH_JOB_SETTINGS"])
 _BATCH = 500
 NODES: list[tuple[str, int]] = [(host, port) for host, port in _SETTINGS["nodes"]]
@@ -28,14 +33,28 @@ def note(number: int) -> None:
         file.write(f"{number} {time.time()}\n")
 
 
-def connect(redis: Any, **options: float) -> Any:
+def connect(module: Any, **options: Any) -> Any:
     """Return a client of the module `redis` or `redis.asyncio`."""
     options = OPTIONS | options
     if IS_SENTINEL:
-        return redis.Sentinel(NODES, sentinel_kwargs={"socket_timeout": 1}).master_for(
+        return module.Sentinel(NODES, sentinel_kwargs={"socket_timeout": 1}).master_for(
             "mymaster", **options
         )
-    return redis.from_url(URL, **options)
+    return module.from_url(URL, **options)
+
+
+def connect_with_retries() -> Any:
+    """Return a client that repeats a failed command at another node, as the recipes advise."""
+    if not IS_SENTINEL:
+        return connect(redis)
+    retry = Retry(ConstantBackoff(0.1), 3, supported_errors=(redis.ConnectionError,))
+    return connect(redis, connection_class=_FailoverConnection, retry=retry)
+
+
+class _FailoverConnection(SentinelManagedConnection):  # type: ignore[misc]
+    def send_packed_command(self, command: Any, check_health: bool = True) -> None:
+        self.connect()  # After a failure, this asks the sentinels for another node.
+        super().send_packed_command(command, check_health)
 
 
 def batches(count: int) -> Iterator[range]:

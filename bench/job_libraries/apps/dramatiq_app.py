@@ -6,9 +6,16 @@ import dramatiq
 import redis
 from dramatiq.brokers.redis import MAINTENANCE_SCALE, RedisBroker
 
-from bench.job_libraries.apps.common import batches, connect, main, note, timed
+from bench.job_libraries.apps.common import (
+    batches,
+    connect,
+    connect_with_retries,
+    main,
+    note,
+    timed,
+)
 
-broker = RedisBroker(client=connect(redis))
+broker = RedisBroker(client=connect_with_retries())
 dramatiq.set_broker(broker)
 job = dramatiq.actor(note)
 _DELAYED = "default.DQ"

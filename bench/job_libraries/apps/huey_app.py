@@ -8,9 +8,16 @@ from typing import Any
 import redis
 from huey import RedisHuey
 
-from bench.job_libraries.apps.common import batches, connect, main, note, timed
+from bench.job_libraries.apps.common import (
+    batches,
+    connect,
+    connect_with_retries,
+    main,
+    note,
+    timed,
+)
 
-huey = RedisHuey("jobs", connection_pool=connect(redis).connection_pool)
+huey = RedisHuey("jobs", connection_pool=connect_with_retries().connection_pool)
 job = huey.task()(note)
 _DUE = datetime(2020, 1, 1)  # noqa: DTZ001 (huey uses naive times)
 
