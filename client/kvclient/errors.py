@@ -144,8 +144,9 @@ class Uncertain(KVError):
     could replace another client's later value, and an increment or a pop could apply twice.
 
     Writes to typed keys can be resolved too, except for pushes, a list's `remove`, `trim` and
-    assignment, and scripts. Those are applied at most once, so read the key to find out. Repeat a
-    collection's `delete_range`, and a change of the cluster, its keyspaces or its users.
+    assignment, and scripts. Those are applied at most once, so read the key to find out, or push a
+    job again and let it tolerate a second run. Repeat a collection's `delete_range`, and a change
+    of the cluster, its keyspaces or its users.
 
     Attributes:
         entry: The entry that an uncertain `claim` may have removed. None after other calls.

@@ -121,6 +121,9 @@ class FeatureLevel(IntEnum):
     """Release 0.8.0."""
     REPEATED_TAKES = V0_8
     """Serves the retries of a move at a list's home (kvnode.redis.typed.lists.procedures)."""
+    PLACED_PUSHES = V0_8
+    """Stores items at positions that the calling node has chosen (kvnode.redis.typed.lists.pushes).
+    """
 
     ALL_WRITE_OPERATIONS = V0_3
     """Coordinates every kind of forwarded write. A release that adds a kind raises this level."""

@@ -41,6 +41,7 @@ from kvnode.redis.typed.member_scans import (
     scan_members,
 )
 from kvnode.redis.typed.member_writes import write_members
+from kvnode.redis.typed.named_pops import NamedPop, is_named_pop
 from kvnode.redis.typed.summaries import SIZE_COST, count_members
 from kvnode.redis.values import floats, increments
 from kvnode.redis.values.access import for_writer
@@ -98,6 +99,12 @@ def hmset(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 def hdel(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove fields from a hash, and return how many of them it had."""
     changes = dict.fromkeys(map(field_name, _storable(arguments[1], arguments[2:])))
+    if is_named_pop(session, len(changes)):
+        pop = NamedPop(session, arguments[1], KeyType.HASH, next(iter(changes)))
+        if (outcome := (yield from pop.run())) is not None:
+            if outcome.is_removed:
+                yield from pop.key.after_removal()
+            return int(outcome.is_removed)
     return (yield from write_members(session, arguments[1], KeyType.HASH, changes))
 
 

@@ -30,7 +30,7 @@ from kvnode.redis.state.terms import HeldClaims
 from kvnode.redis.typed.blocking import block, has_left, timeout_of
 from kvnode.redis.typed.homes import Procedure, call_home
 from kvnode.redis.typed.keys import TypedKey
-from kvnode.redis.typed.lists import procedures, takers
+from kvnode.redis.typed.lists import procedures, pushes, takers
 from kvnode.redis.typed.lists.claims import POP_ITEMS_MAX
 from kvnode.redis.typed.summaries import SKIP_COST
 from kvproto.formats.reasons import Reason
@@ -121,6 +121,8 @@ def lset(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 def _push(session: Session, arguments: list[bytes], end: bytes, must_exist: bool) -> Steps[Reply]:
     _, key, *items = arguments
     _require_storable(session, items)
+    if not (must_exist or session.may_block):
+        return pushes.push_within_run(session, _used(session, key), end, items)
     return _call(session, key, procedures.list_push, end, b"1" * must_exist, *items)
 
 
@@ -370,13 +372,18 @@ def _move(
 
 
 def _call(session: Session, key: bytes, procedure: Procedure, *arguments: bytes) -> Steps[Any]:
+    return call_home(session, _used(session, key), procedure, list(arguments))
+
+
+def _used(session: Session, key: bytes) -> bytes:
+    """Check a list's key, count the use for the order of eviction, and return the key."""
     TypedKey(session, key, KeyType.LIST)  # This checks the key's name.
     node = session.host.node
     keyspace = node.replica.topology.keyspace(session.keyspace)
     if keyspace is not None and keyspace.max_bytes and session.uses_lists:
         stored = encode_key(keyspace.name, key, generation=keyspace.generation)
         node.coordinator.usage.on_list_command(stored, keyspace)
-    return call_home(session, key, procedure, list(arguments))
+    return key
 
 
 # ---- arguments -------------------------------------------------------------------------------

@@ -54,6 +54,7 @@ from kvnode.redis.typed.member_writes import (
 )
 from kvnode.redis.typed.set_algebra import Operator
 from kvnode.redis.typed.summaries import SIZE_COST, count_members
+from kvproto.formats.conditional import Verdict
 
 _ALL = Span(KeyType.SET.letter)
 _POP_AMONG = 16
@@ -171,7 +172,7 @@ def _take_all(key: TypedKey, members: list[Member], taken: list[bytes]) -> Steps
 
 def _take(key: TypedKey, member: Member, attempt: Attempt | None) -> Steps[bool | CommandError]:
     try:
-        is_taken = yield from key.remove_if_unchanged(member, attempt)
+        is_taken = (yield from key.remove_if_unchanged(member, attempt)).verdict is Verdict.WON
     except CommandError as error:
         return error
     if is_taken and attempt is not None:

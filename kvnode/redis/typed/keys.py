@@ -22,13 +22,11 @@ from kvnode.core.keys import encode_key, partition_of_key
 from kvnode.core.messages.events import ErrorCode, Failure, GetResult
 from kvnode.core.messages.scans import ScanDetail
 from kvnode.core.ring.quorums import write_quorums
-from kvnode.core.ring.rights import Role
 from kvnode.core.ring.topology import Consistency
 from kvnode.core.typed_keys import MEMBER_MARK, KeyType, MemberKey, type_in
 from kvnode.core.versions.hlc import LOGICAL_BITS, Timestamp
 from kvnode.core.versions.types.header import Header
 from kvnode.core.writes.put import Delete, Put
-from kvnode.redis.execution.rights import require_role
 from kvnode.redis.procedures.steps import (
     REQUESTS_PER_STEP,
     Steps,
@@ -53,7 +51,6 @@ from kvnode.redis.values.headers import (
     member_scan,
     retire,
 )
-from kvnode.redis.values.named_pops import NamedPop
 from kvnode.redis.values.rewrites import (
     OnWon,
     Plan,
@@ -65,6 +62,7 @@ from kvnode.redis.values.rewrites import (
 )
 from kvnode.redis.values.stored import generation_of
 from kvnode.runtime.clients.requests import (
+    Decision,
     Read,
     Request,
     ScanRequest,
@@ -204,22 +202,8 @@ class TypedKey:
             CommandError: The key has another type, or a read failed.
         """
         first, rest = names[: REQUESTS_PER_STEP - 1], names[REQUESTS_PER_STEP - 1 :]
-        results = yield from self.open_with(self.reads(first))
-        found = self._counting(first, results)
-        for name, read, member in zip(first, results, found, strict=True) if self._attempts else ():
-            if (attempt := self._attempts.get(name)) is not None and attempt.known_digest:
-                yield from self._prepare_pop(name, attempt, read, member)
+        found = self._counting(first, (yield from self.open_with(self.reads(first))))
         return found + (yield from self.get(rest)) if rest else found
-
-    def _prepare_pop(
-        self, name: bytes, attempt: Attempt, read: GetResult, member: Member | None
-    ) -> Steps[None]:
-        """Decide on a removal whose response reveals the member's value."""
-        session, value = self.session, member and self.as_shown(member.value)
-        if session.host.gate is not None:
-            require_role(session.user(), Role.READ, session.keyspace, self.key)
-        pop = NamedPop(session, self.key, member_key(name), attempt)
-        self._own_writes[name] = yield from pop.prepare(self._own_writes[name], read, value)
 
     def open_page(self, span: Span, limit: int = PAGE_KEYS_SMALL) -> Steps[Page]:
         """Read the header, and return the first page of a span."""
@@ -433,8 +417,8 @@ class TypedKey:
         """
         return rewrite(self.session, self._target(name), plan, on_won)
 
-    def remove_if_unchanged(self, member: Member, attempt: Attempt | None) -> Steps[bool]:
-        """Remove a member by a conditional write, and return whether this command has done so."""
+    def remove_if_unchanged(self, member: Member, attempt: Attempt | None) -> Steps[Decision]:
+        """Remove a member by a conditional write, which only one command can win."""
         target = Target(self.key, member_key(member.name), attempt=attempt)
         return delete_version(self.session, target, member.timestamp)
 

@@ -54,11 +54,6 @@ class OwnWrite(NamedTuple):
         """The digest of the value that the write found, which is 0 if there was none."""
         return int.from_bytes(self.write_id[_DIGEST])
 
-    @property
-    def number(self) -> int:
-        """The number of the attempt that makes the write."""
-        return int.from_bytes(self.write_id[CALL_ID_BYTES : _DIGEST.start]) - 1
-
     def apply_to(self, write: Write, now_ms: int) -> Write:
         """Give a write this identity. An earlier write is sent again, so that it reaches w."""
         if not self.is_earlier:
@@ -122,15 +117,11 @@ def own_write(
         own = OwnWrite(last := max(earlier), True, writes[last])
         attempt.replaced = own.digest
         return own
+    number = (attempt.number + 1).to_bytes(2)
+    write_id = attempt.call_id + number + digest_of(found).to_bytes(5) + b"\0"
     if is_late := attempt.yields_to(changed_at):  # It counts as made, and replaced since.
         attempt.replaced = digest_of(found)
-    return OwnWrite(write_id_of(attempt, found), is_late)
-
-
-def write_id_of(attempt: Attempt, found: bytes | None) -> bytes:
-    """Return the id of an attempt's write that replaces a value."""
-    number = (attempt.number + 1).to_bytes(2)
-    return attempt.call_id + number + digest_of(found).to_bytes(5) + b"\0"
+    return OwnWrite(write_id, is_late)
 
 
 def overwrite_during(attempt: Attempt, read: GetResult) -> Version | None:

@@ -169,15 +169,14 @@ def rewrite_record(
     raise contended()
 
 
-def delete_version(session: Session, target: Target, version: int) -> Steps[bool]:
-    """Delete a record if it still has a version. Of several commands, only one gets True.
+def delete_version(session: Session, target: Target, version: int) -> Steps[Decision]:
+    """Delete a record if it still has a version.
 
     Raises:
         CommandError: The delete failed, or its outcome is unknown.
     """
     update = Update(None, generation=generation_of(session))
-    seen = yield from _try(session, target, update, Condition.VERSION, version)
-    return seen.verdict is Verdict.WON
+    return _try(session, target, update, Condition.VERSION, version)
 
 
 def has_rewritten(session: Session, target: Target, numbers: Sequence[int] = ()) -> Steps[bool]:

@@ -120,6 +120,28 @@ def test_resolve_applies_a_write_exactly_once(kit, db):
         assert (number, db.next_number("k")) == (1, 2)
 
 
+@pytest.mark.parametrize(
+    ("fill", "take", "taken"),
+    [
+        (("RPUSH", "k", "a", "b"), lambda db: db.list("k").move("own"), b"a"),
+        (("ZADD", "k", 1, "a", 2, "b"), lambda db: db.sorted_set("k").pop_min(), (b"a", 1)),
+        (("HSET", "k", "a", 1), lambda db: db.hash("k").popitem(), (b"a", b"1")),
+    ],
+    ids=["move", "pop_min", "popitem"],
+)
+def test_resolve_returns_what_a_move_or_a_pop_has_taken(kit, db, fill, take, taken):
+    for fault in kit.each_fault():
+        db.run_commands([fill])
+        with fault:
+            try:
+                result = take(db)
+            except Uncertain as error:
+                result = error.resolve()
+            except (Unavailable, kvclient.Timeout):
+                result = take(db)
+        assert result == taken
+
+
 def test_resolve_reports_a_write_that_has_lost_to_another(kit, db):
     for fault in kit.each_fault():
         with fault, suppress(Unavailable):

@@ -14,6 +14,7 @@ import pytest
 import redis
 
 from tests.support.clients.resp import Error, RespClient, packed
+from tests.support.processes.cluster_state import owners
 from tests.support.processes.nodes import until
 from tests.support.scale import scaled
 
@@ -134,3 +135,23 @@ def test_an_endless_script_ends_with_its_node(survivors):
             until(lambda: other("GET", "began") == b"1")
         survivors.kill(name)
     until(lambda: not workers(), what="the end of the workers")
+
+
+def test_a_script_queues_every_job_although_the_lists_home_is_killed(survivors):
+    script = """
+        local due = redis.call('zrange', KEYS[1], 0, -1)
+        redis.call('del', KEYS[1])
+        for _, job in ipairs(due) do redis.call('rpush', KEYS[2], job) end
+        return #due
+    """
+    jobs, local = [b"%d" % number for number in range(600)], survivors.local
+    with survivors.client() as db:
+        home, other, _ = owners(db, b"queue")
+    address = local.addresses[survivors.ids.index(other)]
+    with RespClient(address) as client, redis.from_url(f"redis://{address}") as observer:
+        client("ZADD", "due", *[part for job in jobs for part in (job, job)])
+        client.socket.sendall(packed("EVAL", script, 2, "due", "queue"))
+        until(lambda: "cmdstat_rpush" in observer.info("commandstats"), what="the first push")
+        survivors.kill(home)
+        assert client.receive() == len(jobs)
+        assert client("LRANGE", "queue", 0, -1) == jobs

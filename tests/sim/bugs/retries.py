@@ -9,9 +9,9 @@ from kvclient._calls.pipeline import Pipeline
 from kvclient._transport.command_attempts import CommandAttempts
 from kvnode.redis.server.grpc_streams import _CommandStream
 from kvnode.redis.state.terms import Terms
-from kvnode.redis.typed import member_pops
+from kvnode.redis.typed import member_pops, named_pops
 from kvnode.redis.typed.lists import claims, takers
-from kvnode.redis.values import attempts, named_pops
+from kvnode.redis.values import attempts
 from tests.sim.bugs.planted import Place, mutant
 
 
@@ -78,7 +78,8 @@ def _no_notes() -> Sequence[Place]:
 @mutant("a retried pop of a count trusts the record", breaks="17-units-stay")
 def _no_notes_of_counts() -> Sequence[Place]:
     """An increment hides the pop's delete, so the retry removes the new count instead."""
-    return [(named_pops, "is_counter", lambda _: False)]
+    read_note = named_pops.read_note
+    return [(named_pops, "read_note", lambda session, key, _: read_note(session, key, b""))]
 
 
 @mutant("a retried increment has no running total", breaks="17-counted-once")

@@ -170,7 +170,7 @@ class QueueRules(KeyRules):
 
 
 class TillRules(KeyRules):
-    """A hash with one field, which some callers increment while others pop it."""
+    """A key with one member, which some callers increment while others pop it."""
 
     def _check_result(self, call: Call) -> Finding | None:
         if call.name != "read":  # Only the last call is a read.

@@ -176,7 +176,7 @@ async def _read(handle: Any) -> dict[str, int]:
 
 
 async def _take(handle: Any, member: str) -> int:
-    if isinstance(handle, AsyncRemoteHash):
+    if not isinstance(handle, AsyncRemoteSet):
         return int(await handle.pop(member))
     await handle.remove(member)
     return 1

@@ -145,7 +145,8 @@ class _Calls:
 
     def till(self) -> Iterator[Operation]:
         """Yield pops of a field that changes between their read and their removal."""
-        amounts, key = (f"incr n {4**place}" for place in count()), "&till.hash"
+        amounts = (f"incr n {4**place}" for place in count())
+        key = self._chance.choice(("&till.hash", "&till.zset"))
         yield self._series(key, self._before(), [next(amounts)])
         yield self._series(key, self._onset_us - 2 * _IN_FLIGHT_US, [*islice(amounts, 8)])
         for at_us in (self._in_flight(), self._in_flight(), self._during()):

@@ -6,9 +6,8 @@ import os
 import pytest
 
 from kvclient._calls.commands import decoded
-from kvnode.redis.typed import member_pops
+from kvnode.redis.typed import member_pops, named_pops
 from kvnode.redis.typed.lists import claims
-from kvnode.redis.values import named_pops
 from kvproto import kv_pb2 as pb
 from kvproto.formats.reasons import Reason
 from kvproto.formats.timestamps import LOGICAL_BITS
@@ -250,21 +249,42 @@ async def test_a_pop_by_name_leaves_an_unread_value_that_is_too_large_to_keep(si
         assert await Call(site, talk, "HDEL k f", known_digest=digest_of(large))() == 1
 
 
-async def test_a_pop_by_name_that_loses_its_latch_keeps_the_increments_made_meanwhile(
-    site, monkeypatch
+@pytest.mark.parametrize(
+    ("fill", "meanwhile", "left"),
+    [("HINCRBY k f 1", "HINCRBY k f 4", b"5"), ("HSET k f 1", "HDEL k f", None)],
+)
+async def test_a_pop_by_name_that_loses_its_latch_does_not_return_an_outdated_value(
+    site, monkeypatch, fill, meanwhile, left
 ):
     write_notes = named_pops.write_notes
 
     def stalled(*arguments):
-        yield site.connect()("HINCRBY", "k", "f", 4)
+        yield site.connect().pipeline(meanwhile)
         return (yield from write_notes(*arguments))
 
     async with talking(site) as talk:
-        await talk("HINCRBY k f 1")
+        await talk(fill)
         lose_latches(monkeypatch)
         monkeypatch.setattr(named_pops, "write_notes", stalled)
         assert await Call(site, talk, "HDEL k f", known_digest=digest_of(b"1"))() == "TRYAGAIN"
-        assert values(await talk("HGET k f")) == [b"5"]
+        assert values(await talk("HGET k f")) == [left]
+
+
+@pytest.mark.parametrize(
+    ("fill", "increment", "pop", "known", "read"),
+    [
+        ("ZADD k 5 a", "ZINCRBY k 1 a", "ZREM k a", score_text(5.0), "ZSCORE k a"),
+        ("HSET k f 5", "HINCRBYFLOAT k f 1", "HDEL k f", b"5", "HGET k f"),
+    ],
+)
+async def test_an_increment_counts_although_its_member_was_popped_before_its_retry(
+    site, fill, increment, pop, known, read
+):
+    async with talking(site) as talk:
+        await talk(fill)
+        retry = Call(site, talk, increment, number=1)  # The first attempt has reached no node.
+        assert await Call(site, talk, pop, known_digest=digest_of(known))() == 1
+        assert [float(await retry()), *map(float, values(await talk(read)))] == [1, 1]
 
 
 @pytest.mark.parametrize(

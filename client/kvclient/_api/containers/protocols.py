@@ -22,12 +22,14 @@ from collections.abc import (
     ValuesView,
 )
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import Any, Final, Generic, Self, overload
 
 from kvclient._base.advice import AsyncHandleAdvice
 from kvclient._calls.members import K, V
 from kvclient._calls.validation import Key, require_several
+from kvclient.errors import Uncertain
 
 MISSING: Final = object()
 """Stands for an omitted default."""
@@ -111,8 +113,17 @@ class MappingAccess(_Sized, MutableMapping[K, V]):
         while names := [*islice(self, _POP_CANDIDATES)]:
             for name in names:
                 with suppress(KeyError):
-                    return name, self.pop(name)
+                    return self._paired(name, partial(self.pop, name))
         raise KeyError("popitem(): the key is empty")
+
+    def _paired(self, name: K, pop: Callable[[], V]) -> tuple[K, V]:
+        """Return a name with the result of its pop, also from `Uncertain.resolve`."""
+        try:
+            return name, pop()
+        except Uncertain as error:
+            if (resolve := error.resolver) is not None:
+                error.resolver = lambda timeout: self._paired(name, partial(resolve, timeout))
+            raise
 
     def keys(self, *, r: int | None = None) -> KeysView[K]:
         """Return a view of the fields or members, which reads one page of them at a time.

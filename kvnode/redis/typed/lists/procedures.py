@@ -229,6 +229,26 @@ def list_push(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     return (yield from home.push(items, bool(is_right)))
 
 
+@_on_list(writes=True, repeatable=True, needs_count=False)
+def list_push_at(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
+    """Add items under the positions that precede them. Return the length and the newest timestamp.
+
+    Raises:
+        CommandError: The positions are neither beyond the list's end, nor from an earlier run.
+    """
+    memory, items = home.memory, dict(zip(arguments[::2], arguments[1::2], strict=True))
+    stamps = [abs(list_entries.offset_of(name)) for name in items]
+    if min(stamps) <= memory.newest:
+        found = yield from home.key.run(home.key.reads([*items]))
+        if not any(each.timestamp for each in found):
+            raise CommandError("the list has newer items than these positions", "TRYAGAIN")
+        memory.is_suspect = True  # Its count may have missed some of them.
+        items = {x: items[x] for x, each in zip(items, found, strict=True) if not each.timestamp}
+    memory.newest = max(memory.newest, *stamps)
+    yield from home.add(items, is_pushed=True)
+    return [memory.length, memory.newest]
+
+
 @_on_list(writes=True)
 def list_insert(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Add an item after, or else before, the first pivot. Return the length, or -1 without one."""

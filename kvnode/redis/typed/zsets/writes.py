@@ -22,6 +22,7 @@ from kvnode.redis.state.session import Session
 from kvnode.redis.typed.blocking import announce
 from kvnode.redis.typed.keys import MEMBERS_PER_STEP, Attempts, Member, TypedKey
 from kvnode.redis.typed.member_writes import after_write, in_groups
+from kvnode.redis.typed.named_pops import NamedPop, is_named_pop
 from kvnode.redis.typed.zsets.bounds import BOUNDS, is_narrowing_due, narrow, widening
 from kvnode.redis.typed.zsets.layout import (
     Scored,
@@ -88,11 +89,21 @@ def _score_before(key: TypedKey, name: bytes, found: Member | None) -> float | N
 
 
 def remove(session: Session, name: bytes, members: Sequence[bytes]) -> Steps[int]:
-    """Remove distinct members with plain writes, and return how many of them the set had.
+    """Remove distinct members, and return how many of them the set had.
 
     Raises:
         CommandError: The key has another type, or a request failed.
     """
+    if is_named_pop(session, len(members)):
+        pop = NamedPop(session, name, KeyType.SORTED_SET, member_name(members[0]), _shown_score)
+        if (outcome := (yield from pop.run())) is not None:
+            if (gone := outcome.member) is not None:
+                entry = scored(gone).entry
+                yield from _finish([pop.key.writing(entry, None, gone.timestamp)])
+                yield from after_removal(pop.key, 1, entry, is_from_top=False)
+            elif outcome.is_removed:
+                yield from pop.key.after_removal()
+            return int(outcome.is_removed)
     key, attempt = TypedKey(session, name, KeyType.SORTED_SET), session.terms.identified
     entries: list[bytes] = []
 
@@ -101,7 +112,7 @@ def remove(session: Session, name: bytes, members: Sequence[bytes]) -> Steps[int
         names = [member_name(each) for each in group]
         attempts = dict.fromkeys(names, attempt) if attempt else {}
         key = TypedKey(session, name, KeyType.SORTED_SET, writes=True, attempts=attempts)
-        key.as_shown = lambda value: score_text(score_in(value))
+        key.as_shown = _shown_score
         found = yield from key.open(names)
         old = [scored(each).entry for each in found if each and not key.earlier_write(each.name)]
         yield from key.renew()
@@ -115,6 +126,10 @@ def remove(session: Session, name: bytes, members: Sequence[bytes]) -> Steps[int
     elif session.terms.is_retry:  # An earlier attempt may have removed the last member.
         yield from key.after_removal()
     return removed
+
+
+def _shown_score(value: bytes) -> bytes:
+    return score_text(score_in(value))
 
 
 def remove_selected(reader: IndexReader, selection: Selection) -> Steps[int]:

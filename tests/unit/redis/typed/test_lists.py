@@ -22,6 +22,7 @@ from kvnode.redis.typed.lists import claims, passes, procedures, takers
 from kvnode.redis.typed.lists.home import HomeList
 from kvnode.redis.values.headers import member_scan, retire_if_empty
 from kvnode.runtime.clients.requests import ConditionalCall, ScanRequest, Write
+from kvproto.formats.timestamps import LOGICAL_BITS
 from tests.support.clients.resp import Error, packed
 from tests.unit.redis.builders import certificate, lose_latches, on_a_node
 from tests.unit.runtime.builders import ALONE, until
@@ -792,3 +793,25 @@ async def test_a_refused_trim_leaves_the_list_whole(site, monkeypatch):
     assert isinstance(await redis("LTRIM", "k", "1", "0"), Error)
     assert await redis("LLEN", "k") == 3
     assert await redis("LRANGE", "k", "0", "-1") == [b"a", b"b", b"c"]
+
+
+async def test_a_push_at_given_positions_counts_once_even_after_a_pop(site):
+    redis, host = site.connect(), site.redis.host
+    await redis("RPUSH", "k", "a")
+    stamps = [host.clock.tick(host.wall_ms()) for _ in "bc"]
+    b, c = (list_entries.position(each, True, host.random) for each in stamps)
+    assert (await at_home(site, procedures.list_push_at, b"k", b, b"b", c, b"c"))[0] == 3
+    assert await redis("RPOP", "k") == b"c"
+    assert (await at_home(site, procedures.list_push_at, b"k", b, b"b", c, b"c"))[0] == 2
+    assert await redis("LRANGE", "k", 0, -1) == [b"a", b"b"]
+
+
+@pytest.mark.parametrize("ahead_ms", [5_000, HOUR_MS])
+async def test_a_transactions_push_goes_to_the_end_of_a_list_whose_home_had_a_fast_clock(
+    site, ahead_ms
+):
+    redis, host = site.connect(), site.redis.host
+    name = list_entries.position((host.wall_ms() + ahead_ms) << LOGICAL_BITS, True, host.random)
+    await at_home(site, procedures.list_push_at, b"k", name, b"a")
+    assert (await redis.pipeline("MULTI", "RPUSH k b c", "EXEC"))[-1] == [3]
+    assert await redis("LRANGE", "k", 0, -1) == [b"a", b"b", b"c"]
