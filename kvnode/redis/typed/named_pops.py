@@ -19,6 +19,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from kvnode.core.ring.rights import Role
+from kvnode.core.ring.topology import Consistency
 from kvnode.core.typed_keys import KeyType
 from kvnode.redis.execution.rights import require_role
 from kvnode.redis.procedures.steps import Steps
@@ -62,6 +63,9 @@ class NamedPop:
         self._session, self._name, self._attempt = session, name, session.terms.identified
         self.key = TypedKey(session, key, key_type, writes=True, attempts={name: self._attempt})
         self.key.as_shown = as_shown
+        is_regional = session.host.node.topology.is_multi_region
+        self._is_local = is_regional and session.scope().level is Consistency.LOCAL
+        """Whether the pop must not wait for other regions, and so can have no notes."""
 
     def run(self) -> Steps[Outcome | None]:
         """Remove the member and prepare the response, or return None if a plain delete must.
@@ -72,7 +76,7 @@ class NamedPop:
         key, attempt = self.key, self._attempt
         (read,) = yield from key.open_with(key.reads([self._name]))
         member = key.member_in(self._name, read)
-        for number in reversed(range(attempt.number)):
+        for number in reversed(range(0 if self._is_local else attempt.number)):
             if (yield from self._has_removed(number, member, has_receipts=not is_counter(read))):
                 return Outcome(is_removed=True)
         if key.earlier_write(self._name) or (member is None and is_counter(read)):
@@ -100,7 +104,7 @@ class NamedPop:
         """Write the notes, and return whether that was possible."""
         session, attempt = self._session, self._attempt
         note = _HEAD.pack(version, unknown is not None) + (unknown or b"")
-        if len(note) > session.host.limits.value_bytes:
+        if self._is_local or len(note) > session.host.limits.value_bytes:
             return False
         notes = {
             note_of(attempt.call_id, attempt.number): note,

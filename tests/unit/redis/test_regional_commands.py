@@ -16,7 +16,9 @@ from kvnode.redis.values import rewrites
 from kvnode.redis.values.stored import Update
 from kvnode.runtime.clients.requests import Decision, WriteResult
 from kvproto.formats.conditional import Verdict
+from kvproto.formats.timestamps import LOGICAL_BITS
 from kvproto.peer_pb2 import HomeRequest, HomeResponse
+from kvproto.policy.command_retries import digest_of
 from tests.unit.core.builders import regional_topology
 from tests.unit.redis.builders import PATIENT, fails
 from tests.unit.redis.grpc_streams import talking
@@ -62,6 +64,18 @@ async def test_a_grpc_request_chooses_its_level_and_is_global_if_it_names_nothin
         await talk("HSET h g v", region="eu")
         assert "must be local" in (await talk("GET k", consistency="all")).failure.message
     assert await site.connect()("HKEYS h") == [b"g"]
+
+
+async def test_a_local_pop_by_name_does_not_wait_and_removes_only_the_value_that_was_read(site):
+    lose_link(site, is_noticed=False)
+    now = site.redis.host.wall_ms() << LOGICAL_BITS
+    async with talking(site) as talk:
+        await talk("HSET h f new", region="eu")
+        for known, count in ((b"old", 0), (b"new", 1)):
+            attempt = {"call_id": known.ljust(8), "began": now, "known_digest": digest_of(known)}
+            until = now + (20_000 << LOGICAL_BITS)
+            response = await talk("HDEL h f", region="eu", until=until, attempt=attempt)
+            assert response.replies[0].integer == count
 
 
 async def test_cleanup_waits_for_the_other_region(site):
