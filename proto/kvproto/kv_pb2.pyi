@@ -2218,6 +2218,7 @@ class CommandsRequest(_message.Message):
     R_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
     EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    KEEP_TTL_FIELD_NUMBER: _builtins.int
     UNTIL_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
@@ -2251,6 +2252,8 @@ class CommandsRequest(_message.Message):
     the largest `expires_ms` means no expiry.
     """
     expires_ms: _builtins.int
+    keep_ttl: _builtins.bool
+    """That TTL applies only to a key that has no expiry. A node ignores this unless its responses have `keeps_ttls`."""
     until: _builtins.int
     """A hybrid timestamp in the node's time (see `CommandsResponse.hlc`). The request is refused if it arrives later. This
     also moves the end of all running attempts of the stream up to `until`, which a request without commands can do too.
@@ -2286,6 +2289,7 @@ class CommandsRequest(_message.Message):
         r: _builtins.int = ...,
         ttl_ms: _builtins.int = ...,
         expires_ms: _builtins.int = ...,
+        keep_ttl: _builtins.bool = ...,
         until: _builtins.int = ...,
         after: _builtins.int = ...,
         attempt: Global___Attempt | None = ...,
@@ -2294,7 +2298,7 @@ class CommandsRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "confirmed", b"confirmed", "returned", b"returned"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attempt", b"attempt", "cancel", b"cancel", "cluster_id", b"cluster_id", "commands", b"commands", "confirmed", b"confirmed", "consistency", b"consistency", "epoch", b"epoch", "expires_ms", b"expires_ms", "id", b"id", "keyspace", b"keyspace", "r", b"r", "region", b"region", "returned", b"returned", "timeout_ms", b"timeout_ms", "ttl_ms", b"ttl_ms", "until", b"until"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attempt", b"attempt", "cancel", b"cancel", "cluster_id", b"cluster_id", "commands", b"commands", "confirmed", b"confirmed", "consistency", b"consistency", "epoch", b"epoch", "expires_ms", b"expires_ms", "id", b"id", "keep_ttl", b"keep_ttl", "keyspace", b"keyspace", "r", b"r", "region", b"region", "returned", b"returned", "timeout_ms", b"timeout_ms", "ttl_ms", b"ttl_ms", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2418,6 +2422,7 @@ class CommandsResponse(_message.Message):
     REPLACED_DIGEST_FIELD_NUMBER: _builtins.int
     REPLACED_VALUE_FIELD_NUMBER: _builtins.int
     RECOGNISES_TAKES_FIELD_NUMBER: _builtins.int
+    KEEPS_TTLS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     closing: _builtins.bool
     """This message is not a response. The node answers the running requests, refuses new ones, and then ends the stream."""
@@ -2433,6 +2438,8 @@ class CommandsResponse(_message.Message):
     """
     recognises_takes: _builtins.bool
     """Whether a move, and the pop of a set or a sorted set, can have a call id. The greeting's response has it too."""
+    keeps_ttls: _builtins.bool
+    """Whether the node knows `keep_ttl`, and applies a request's TTL in PFADD, PFMERGE and ZREMRANGEBYSCORE. Set from 0.8.0 on."""
     @_builtins.property
     def replies(self) -> _containers.RepeatedCompositeFieldContainer[Global___CommandReply]:
         """One for each command, with at most 48 MiB in all."""
@@ -2458,10 +2465,11 @@ class CommandsResponse(_message.Message):
         replaced_digest: _builtins.int = ...,
         replaced_value: _builtins.bytes | None = ...,
         recognises_takes: _builtins.bool = ...,
+        keeps_ttls: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_replaced_value", b"_replaced_value", "claims", b"claims", "failure", b"failure", "replaced_value", b"replaced_value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_replaced_value", b"_replaced_value", "claims", b"claims", "closing", b"closing", "failure", b"failure", "hlc", b"hlc", "id", b"id", "recognises_takes", b"recognises_takes", "replaced_digest", b"replaced_digest", "replaced_value", b"replaced_value", "replies", b"replies", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_replaced_value", b"_replaced_value", "claims", b"claims", "closing", b"closing", "failure", b"failure", "hlc", b"hlc", "id", b"id", "keeps_ttls", b"keeps_ttls", "recognises_takes", b"recognises_takes", "replaced_digest", b"replaced_digest", "replaced_value", b"replaced_value", "replies", b"replies", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__replaced_value: _TypeAlias = _typing.Literal["replaced_value"]  # noqa: Y015
     _WhichOneofArgType__replaced_value: _TypeAlias = _typing.Literal["_replaced_value", b"_replaced_value"]  # noqa: Y015

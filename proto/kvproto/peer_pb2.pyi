@@ -438,6 +438,7 @@ class HomeRequest(_message.Message):
     ACCEPTS_LOSS_FIELD_NUMBER: _builtins.int
     CALLER_FIELD_NUMBER: _builtins.int
     LEAF_FIELD_NUMBER: _builtins.int
+    KEEP_TTL_FIELD_NUMBER: _builtins.int
     procedure: _builtins.str
     keyspace: _builtins.str
     generation: _builtins.int
@@ -459,6 +460,8 @@ class HomeRequest(_message.Message):
     caller: _builtins.int
     """The calling node and its leaf for the key, if that has matched a peer's. Nodes before 0.8.0 ignore these."""
     leaf: _builtins.int
+    keep_ttl: _builtins.bool
+    """As in CommandsRequest. Nodes before 0.8.0 ignore it."""
     @_builtins.property
     def arguments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
@@ -480,10 +483,11 @@ class HomeRequest(_message.Message):
         accepts_loss: _builtins.bool = ...,
         caller: _builtins.int = ...,
         leaf: _builtins.int = ...,
+        keep_ttl: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_loss", b"accepts_loss", "admitted", b"admitted", "arguments", b"arguments", "at_ms", b"at_ms", "caller", b"caller", "expires_ms", b"expires_ms", "generation", b"generation", "key", b"key", "keyspace", b"keyspace", "leaf", b"leaf", "must_finish", b"must_finish", "procedure", b"procedure", "r", b"r", "region", b"region", "ttl_ms", b"ttl_ms", "until", b"until"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_loss", b"accepts_loss", "admitted", b"admitted", "arguments", b"arguments", "at_ms", b"at_ms", "caller", b"caller", "expires_ms", b"expires_ms", "generation", b"generation", "keep_ttl", b"keep_ttl", "key", b"key", "keyspace", b"keyspace", "leaf", b"leaf", "must_finish", b"must_finish", "procedure", b"procedure", "r", b"r", "region", b"region", "ttl_ms", b"ttl_ms", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -47,6 +47,7 @@ class FieldIncrement(Pipeline):
         _, key, field, by = self.request.commands[0].arguments
         name = Entry(key, field)
         increment = Increment(self.request.keyspace, name, int(by), ttl_ms=self._ttl_ms)
+        increment.group = self.request.keep_ttl  # That of a plain counter is None.
         increment.is_alone = increment.by.bit_length() > _AMOUNT_BITS
         return increment
 
@@ -69,7 +70,8 @@ class FieldIncrement(Pipeline):
             increment = self._increment.resumed()
         else:
             increment = self._increment = self._new_increment()
-        increment.sender, increment.deadline = _FieldSender(cluster), loop.time() + timeout_s
+        increment.sender = _FieldSender(cluster, self.request)
+        increment.deadline = loop.time() + timeout_s
         increment.waiter = ended = loop.create_future()
         try:
             cluster.engine.increments.join(increment, loop.time())
@@ -86,16 +88,16 @@ class FieldIncrement(Pipeline):
 
 
 class _FieldSender:
-    """Runs the carriers of an `IncrementQueue` as commands."""
+    """Runs the carriers of an `IncrementQueue` as commands, on the terms of a caller's request."""
 
-    def __init__(self, cluster: ClusterConnection) -> None:
-        self._cluster = cluster
+    def __init__(self, cluster: ClusterConnection, call: pb.CommandsRequest) -> None:
+        self._cluster, self._call = cluster, call
 
     def submit(self, carrier: Carrier, now: float) -> None:
         """Run a carrier's request, unless it is running. Cancelling a caller does not end it."""
         first = carrier.original or carrier
         if (request := first.request) is None:
-            request = first.request = _Total(carrier)
+            request = first.request = _Total(carrier, self._call)
             first.timestamp = self._cluster.engine.clock.tick(now)
         if request.task is None or request.task.done():
             request.task = self._cluster.spawn(
@@ -125,9 +127,10 @@ class _FieldSender:
 class _Total(Pipeline):
     """The request that stores a writer's new total."""
 
-    def __init__(self, carrier: Carrier) -> None:
+    def __init__(self, carrier: Carrier, call: pb.CommandsRequest) -> None:
         request = request_of(carrier.keyspace, [("HINCRBY", *carrier.key, carrier.added)])
         set_lifetime(request, carrier.ttl_ms)
+        request.keep_ttl = call.keep_ttl
         super().__init__(request, repeat_writes=True)
         self.call_id = os.urandom(CALL_ID_BYTES)
         self._write_id, self._total = carrier.write_id, int(carrier.value or 0)

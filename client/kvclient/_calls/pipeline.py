@@ -48,6 +48,11 @@ _NO_TERMS = (
     "the node's version of kvnode does not support r and ttl for data types: upgrade all nodes of "
     "the cluster to 0.7.0 or later"
 )
+_NO_KEPT_TTL = (
+    "the node's version of kvnode does not support keep_ttl for data types, or ttl for this call: "
+    "upgrade all nodes of the cluster to 0.8.0 or later"
+)
+_TTL_SINCE_0_8 = frozenset(b"PFADD PFMERGE ZREMRANGEBYSCORE".split())
 _NO_RETRY = "the node's version of kvnode cannot recognise an earlier attempt of this write"
 _ADVICE = (
     "; repeating the call could apply it twice, so read the key to find out, or use a call that "
@@ -252,9 +257,13 @@ class Pipeline:
     def _why_too_old(self, stream: CommandStream) -> str:
         """Return why a node must not get the request, or "" if it can."""
         request = self.request
+        has_ttl = request.ttl_ms or request.expires_ms
+        if has_ttl and not stream.keeps_ttls:  # noqa: SIM102
+            if request.keep_ttl or self._commands[0][0] in _TTL_SINCE_0_8:
+                return _NO_KEPT_TTL
         if self._takes_attempts(stream):
             return ""
-        if not stream.ends_attempts and (request.r or request.ttl_ms or request.expires_ms):
+        if not stream.ends_attempts and (request.r or has_ttl):
             return _NO_TERMS
         return _NO_RETRY if self._attempts and not all(self._is_idempotent) else ""
 

@@ -82,7 +82,7 @@ class _Carried(NamedTuple):
 class Increment(Operation):
     """A caller's increment. The arguments are those of `Operation`, and `by` is the amount."""
 
-    __slots__ = ("by", "carried", "counter", "is_alone", "original", "sender")
+    __slots__ = ("by", "carried", "counter", "group", "is_alone", "original", "sender")
 
     def __init__(self, keyspace: str, key: Name, by: int, *, ttl_ms: Lifetime = 0) -> None:
         super().__init__(keyspace, key, INCREMENT, ttl_ms=ttl_ms)
@@ -91,6 +91,8 @@ class Increment(Operation):
         """Identifies the writers that can send it."""
         self.sender: Sender | None = None
         """Set if `key` names the field of a hash. The engine sends the writes of a counter."""
+        self.group: Hashable = None
+        """Increments of different groups have different writers, and so never share a write."""
         self.is_alone = False
         """Whether it must not share a write."""
         self.carried: _Carried | None = None
@@ -158,7 +160,7 @@ class IncrementQueue:
         # topology arrives with the first response.
         scope = increment.generation or -self._router.epoch
         # A total from before a rollback would add the increments that the rollback has undone.
-        name = increment.keyspace, increment.key, increment.sender is None
+        name = increment.keyspace, increment.key, increment.group
         increment.counter = name, scope, self._router.rollbacks
         writer = self._writers.of(increment.counter, self._shared.take)
         writer.waiting.append((increment.by, increment))

@@ -107,7 +107,7 @@ class CommandStream(CallStream[pb.CommandsResponse]):
         )
         self.ends_attempts = False
         """Whether the node is recent enough to know attempts. This is known once it `is_ready`."""
-        self.recognises_takes = False
+        self.recognises_takes = self.keeps_ttls = False
         """As in `CommandsResponse`."""
         self._calls: dict[int, _Call] = {}
         self._pops: dict[int, str] = {}
@@ -226,6 +226,7 @@ class CommandStream(CallStream[pb.CommandsResponse]):
     def _on_message(self, response: pb.CommandsResponse) -> None:
         now, wall_ms = self._loop.time(), response.wall_ms
         self.ends_attempts, self.recognises_takes = wall_ms > 0, response.recognises_takes
+        self.keeps_ttls = response.keeps_ttls
         self.link.on_activity(now)
         self._streams.engine.on_time(self._node, now, response.hlc, wall_ms)
         keyspace = self._pops.pop(response.id, None)

@@ -124,6 +124,8 @@ class FeatureLevel(IntEnum):
     PLACED_PUSHES = V0_8
     """Stores items at positions that the calling node has chosen (kvnode.redis.typed.lists.pushes).
     """
+    KEPT_TTLS = V0_8
+    """Applies a request's `keep_ttl` at a key's home (kvnode.redis.state.terms)."""
 
     ALL_WRITE_OPERATIONS = V0_3
     """Coordinates every kind of forwarded write. A release that adds a kind raises this level."""

@@ -307,6 +307,7 @@ class _CommandStream(CallStream[_Response]):
         repeats = not node.peer_levels.lacking(FeatureLevel.REPEATED_TAKES, node.topology.members)
         for each in messages:
             each.hlc, each.wall_ms, each.recognises_takes = hlc, now_ms, repeats
+            each.keeps_ttls = True
         return [each.SerializeToString() for each in messages]
 
     def _release(self, response: _Response, delivery: Delivery) -> None:

@@ -18,7 +18,7 @@ def terms_of(
     if message.ttl_ms and message.expires_ms:
         raise InvalidOperation("a request can have ttl_ms or expires_ms, but not both")
     attempt = _attempt_of(message, commands, allowance) if message.HasField("attempt") else None
-    terms = Terms(attempt, message.r, message.ttl_ms, message.expires_ms)
+    terms = Terms(attempt, message.r, message.ttl_ms, message.expires_ms, message.keep_ttl)
     return terms if any(terms) else NO_TERMS
 
 

@@ -82,6 +82,8 @@ class Terms(NamedTuple):
     ttl_ms: int = 0
     expires_ms: int = 0
     """One of these two is the TTL that a write gives its typed key. `expiry.NEVER` removes it."""
+    keep_ttl: bool = False
+    """Whether that TTL applies only to a key that has no expiry."""
     companions: tuple[Attempt, ...] = ()
     """The further attempts whose commands the request is running in a shared call."""
 
@@ -98,7 +100,12 @@ class Terms(NamedTuple):
     @property
     def kind(self) -> Hashable:
         """Equal for the requests whose commands can share a call."""
-        return self.attempt is None, self.r, self.ttl_ms, self.expires_ms
+        return self.attempt is None, self.r, self.ttl_ms, self.expires_ms, self.keep_ttl
+
+    @property
+    def has_ttl(self) -> bool:
+        """Whether the request has a TTL for the keys that it writes."""
+        return bool(self.ttl_ms or self.expires_ms)
 
     @property
     def is_retry(self) -> bool:

@@ -244,7 +244,9 @@ def _value_in(data: bytes | None) -> Reply:
 def _require_support(host: Host, terms: Terms) -> None:
     node = host.node
     feature, what = FeatureLevel.TYPED_KEYS, "hashes, sets, lists and the other data types"
-    if terms.r or terms.ttl_ms or terms.expires_ms:
+    if terms.keep_ttl:
+        feature, what = FeatureLevel.KEPT_TTLS, "keep_ttl for lists"
+    elif terms.r or terms.has_ttl:
         feature, what = FeatureLevel.COMMAND_TERMS, "r and ttl for lists"
     if older := node.peer_levels.lacking(feature, node.topology.members):
         text = f"{older[0]} runs a version that does not support {what}: upgrade it first"
@@ -288,7 +290,7 @@ def _request(
         arguments=arguments, region=region, at_ms=moment.at_ms, admitted=moment.is_admitted,
         must_finish=must_finish, until=terms.until, r=terms.r, ttl_ms=terms.ttl_ms,
         expires_ms=terms.expires_ms, accepts_loss=moment.accepts_loss, caller=match[0],
-        leaf=match[1],
+        leaf=match[1], keep_ttl=terms.keep_ttl,
     ).SerializeToString()  # fmt: skip
     if len(request) > CALL_BYTES_MAX:
         raise CommandError(f"the arguments must be at most {CALL_BYTES_MAX:,} bytes in total")
@@ -357,7 +359,7 @@ def _serve(host: Host, request: HomeRequest, size: int, respond: Respond) -> Ste
     session = _home_session(host, request.keyspace, request.region)
     session.client.reports_replies = True
     attempt = Attempt(Allowance(request.until)) if request.until else None
-    session.terms = Terms(attempt, request.r, request.ttl_ms, request.expires_ms)
+    session.terms = Terms(attempt, request.r, request.ttl_ms, request.expires_ms, request.keep_ttl)
     load.count += 1
     load.size += size
     try:

@@ -343,17 +343,20 @@ class TypedKey:
         settings = self.session.host.node.topology.keyspace(self.session.keyspace)
         expires_ms = self.now_ms + 1_000 * settings.ttl_s if settings and settings.ttl_s else 0
         header = self.header.create(self.key_type, self.stamp, self.now_ms, expires_ms)
-        yield from self._write_header(self._with_ttl(header) or header)
+        yield from self._write_header(self.with_ttl(header) or header)
 
     def renew(self) -> Steps[None]:
-        """Give a key that has its type the request's TTL, if the request has one."""
-        if self.has_type and (header := self._with_ttl(self.header)) is not None:
+        """Give a key that has its type the request's TTL, unless the key keeps its own."""
+        terms = self.session.terms
+        if terms.keep_ttl and (self.header.expiry or terms.expires_ms == NEVER):
+            return
+        if self.has_type and (header := self.with_ttl(self.header)) is not None:
             yield from self._write_header(header)
 
-    def _with_ttl(self, header: Header) -> Header | None:
+    def with_ttl(self, header: Header) -> Header | None:
         """Return a header with the request's TTL, or None if there is none to write."""
         terms, host = self.session.terms, self.session.host
-        if not (terms.ttl_ms or terms.expires_ms) or self._renewed_at == self.stamp:
+        if not terms.has_ttl or self._renewed_at == self.stamp:
             return None
         self._renewed_at = self.stamp
         # An expiry removes the members up to the timestamp at which it was set. That one lies above

@@ -101,7 +101,7 @@ def add(session: Session, name: bytes, chunks: Chunks, *, converts: bool = False
     try:
         results = yield from key.open_with(key.reads(_names(numbers)))
     except WrongType:
-        return (yield from _add_to_string(key, chunks, converts=converts))
+        return (yield from _add_to_string(key, chunks, converts=converts or session.terms.has_ttl))
     writes, exists = [], False
     for number, result in zip(numbers, results, strict=True):
         member = key.member_in(_name(number), result)
@@ -115,6 +115,8 @@ def add(session: Session, name: bytes, chunks: Chunks, *, converts: bool = False
     if writes:
         yield from key.create()
         yield from write_all(writes)
+    else:
+        yield from key.renew()
     return bool(writes)
 
 
@@ -156,7 +158,7 @@ def _string_in(key: TypedKey) -> Steps[Chunks]:
 
 
 def _add_to_string(key: TypedKey, chunks: Chunks, *, converts: bool) -> Steps[bool]:
-    """Turn a string into a typed key with the same expiry, if a register rises or `converts`."""
+    """Turn a string into a typed key if a register rises or `converts`. Its expiry carries over."""
     generation = generation_of(key.session)
     session, stored = key.session, key.own.value
     if session.host.gate is not None and stored is not None and type_in(stored) is None:
@@ -171,6 +173,8 @@ def _add_to_string(key: TypedKey, chunks: Chunks, *, converts: bool) -> Steps[bo
     yield from write_all([_joining(key, at, each, layer) for at, each in used.items()])
     expires_ms = stored_expiry(key.own.expires_ms)
     header = key.header.create(key.key_type, key.stamp, key.now_ms, expires_ms)
+    if not (expires_ms and session.terms.keep_ttl):
+        header = key.with_ttl(header) or header
     with after_write("the registers were stored, but the key may still hold the string"):
         write = header_write(key.session, key.key, header)
         yield from execute(write._replace(generation=generation))

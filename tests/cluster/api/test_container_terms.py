@@ -1,5 +1,7 @@
 """`r=`, `ttl=` and `Uncertain.resolve` for hashes, sets, sorted sets and lists."""
 
+import asyncio
+import math
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -83,6 +85,75 @@ def test_concurrent_writes_with_a_ttl_keep_it_through_a_kill_and_expire_with_the
         for kind, handle in zip(ADDS, handles, strict=True):
             ADDS[kind](handle, "new")
             assert (len(handle), handle.ttl()) == (1, float("inf"))
+
+
+KEEPING = {
+    "hash": [
+        ("put", "a", 1), ("update", {"b": 1}), ("setdefault", "c", 1), ("incr", "d"),
+        ("incr", "e", 0.5), ("discard", "a"),
+    ],
+    "set": [
+        ("update", [*"abcd"]), ("add", "e"), ("discard", "a"), ("remove", "b"),
+        ("difference_update", ["c"]),
+    ],
+    "sorted_set": [
+        ("put", "a", 1), ("update", {"b": 2}), ("setdefault", "c", 3), ("incr", "d", 4),
+        ("keep_highest", "e", 5), ("keep_lowest", "f", 6), ("discard", "a"),
+        ("discard_between", 2, 3),
+    ],
+    "list": [("append", 1), ("appendleft", 2), ("extend", [3]), ("extendleft", [4])],
+    "hyperloglog": [("add", "a"), ("update", ["a"]), ("merge", "absent")],
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("kind", KEEPING)
+def test_with_keep_ttl_every_write_sets_a_missing_ttl_and_keeps_an_existing_one(kit, kind):
+    with kit.client(timeout=30) as db:
+        without, having = (getattr(db.as_json(), kind)(key) for key in ("without", "having"))
+        for place, (name, *arguments) in enumerate(KEEPING[kind]):
+            getattr(without, name)(*arguments, ttl=900, keep_ttl=True)
+            getattr(having, name)(*arguments, ttl=900 if place else 600, keep_ttl=True)
+            assert 800 < without.ttl() <= 901 and 500 < having.ttl() <= 601, name
+            without.expire(math.inf)
+
+
+def test_update_takes_keep_ttl_for_a_field_where_it_cannot_be_the_option(kit):
+    with kit.client(timeout=30) as db:
+        db.hash("bytes").update(a=b"1", keep_ttl=b"2")
+        db.as_json().hash("json").update(keep_ttl=True)
+        assert (db.hash("bytes")["keep_ttl"], db.hash("json")["keep_ttl"]) == (b"2", b"true")
+
+
+def test_an_increment_that_renews_the_ttl_shares_no_write_with_those_that_keep_it(kit):
+    async def main():
+        async with kit.async_client(timeout=30) as db:
+            hits = db.hash("hits")
+            await hits.incr("n", ttl=300)
+            calls = [hits.incr("n", ttl=900 if x else 600, keep_ttl=x) for x in (True, True, False)]
+            assert sorted(await asyncio.gather(*calls)) == [2, 3, 4]
+            assert 500 < await hits.ttl() <= 601
+
+    asyncio.run(main())
+
+
+def test_the_window_of_steady_callers_on_different_nodes_ends_although_one_is_killed(kit):
+    def hit(db):
+        return [db.hash("hits").incr("n", ttl=600, keep_ttl=True) for _ in range(20)]
+
+    def counts():
+        return sorted(count for each in pool.map(hit, (one, other)) for count in each)
+
+    first, *others = kit.replicas_of("hits")
+    for node in others:
+        kit.route(f"to-{node}").reach(node)
+    one, other = (kvclient.Client(kit.route(f"to-{x}").url, timeout=30) for x in others)
+    with one, other, ThreadPoolExecutor(2) as pool:
+        assert counts() == [*range(1, 41)]
+        kit.advance(400)
+        kit.kill(first)
+        assert counts() == [*range(41, 81)] and one.hash("hits").ttl() <= 201
+        kit.advance(250)
+        assert counts() == [*range(1, 41)] and 500 < one.hash("hits").ttl() <= 601
 
 
 def test_resolve_completes_typed_writes_once_and_leaves_later_ones_alone(kit):

@@ -843,6 +843,34 @@ def test_commands_stay_isolated_while_only_some_nodes_compare_leaves(released: R
 
 
 @pytest.mark.long
+def test_keep_ttl_works_or_is_refused_at_every_step_of_an_upgrade(released: Released) -> None:
+    nodes = released("0.7.0")
+    writes = {
+        "hash": lambda db, **x: db.hash("hash").incr("n", **x),
+        "hyperloglog": lambda db, **x: db.hyperloglog("hyperloglog").add("a", **x),
+        "list": lambda db, **x: db.list("list").append(b"a", **x),
+    }
+    with nodes.client(timeout=60) as db:
+        for key, write in writes.items():
+            write(db)
+            db.touch(key, ttl=3_600)
+        with pytest.raises(kvclient.Unavailable, match=r"0\.8\.0"):
+            writes["hyperloglog"](db, ttl=9_000)
+        for upgraded in ("", *nodes.ids):
+            if upgraded:
+                upgrade(nodes, upgraded)
+                db.wait_converged()
+            for key, write in writes.items():
+                if upgraded == nodes.ids[-1] or (upgraded and key != "list"):
+                    write(db, ttl=9_000, keep_ttl=True)
+                else:
+                    with pytest.raises(kvclient.Unavailable, match="upgrade"):
+                        write(db, ttl=9_000, keep_ttl=True, timeout=3)
+                assert db.ttl(key) <= 3_601
+    assert_no_node_crashed(nodes)
+
+
+@pytest.mark.long
 def test_moves_and_pops_succeed_at_every_step_of_an_upgrade(released: Released) -> None:
     nodes = released("0.7.0")
     for upgraded in ("", *nodes.ids):

@@ -287,9 +287,38 @@ async def test_an_increment_counts_although_its_member_was_popped_before_its_ret
         assert [float(await retry()), *map(float, values(await talk(read)))] == [1, 1]
 
 
-@pytest.mark.parametrize(
-    "write", ["HSET k f v", "HINCRBY k f 1", "SADD k a", "ZINCRBY k 1 a", "RPUSH k a"]
-)
+CREATING_WRITES = [
+    "HSET k f v", "HSETNX k f v", "HINCRBY k f 1", "HINCRBYFLOAT k f 0.5", "SADD k a", "ZADD k 1 a",
+    "ZINCRBY k 1 a", "RPUSH k a", "PFADD k a", "PFMERGE k",
+]  # fmt: skip
+
+
+@pytest.mark.parametrize("write", CREATING_WRITES)
+async def test_with_keep_ttl_a_write_sets_the_ttl_only_of_a_key_without_one(site, write):
+    async def ttl_after_write(seconds):
+        return values(await talk(write, "TTL k", ttl_ms=1_000 * seconds, keep_ttl=True))[1]
+
+    async with talking(site) as talk:
+        assert 500 < await ttl_after_write(600) <= 600
+        assert 500 < await ttl_after_write(900) <= 600
+        assert 500 < await ttl_after_write(300) <= 600
+        await talk("PERSIST k")
+        assert 200 < await ttl_after_write(300) <= 300
+        await talk(write, expires_ms=1)
+        assert 800 < await ttl_after_write(900) <= 900
+
+
+@pytest.mark.parametrize(("keep_ttl", "seconds"), [(False, 900), (True, 600)])
+async def test_a_hyperloglog_that_is_stored_as_a_string_takes_a_ttl(site, keep_ttl, seconds):
+    async with talking(site) as talk:
+        redis = site.connect()
+        await redis("PFADD", "source", "a")
+        await redis("SET", "k", await redis("GET", "source"), "EX", 600)
+        _, ttl = values(await talk("PFADD k a", "TTL k", ttl_ms=900_000, keep_ttl=keep_ttl))
+        assert seconds - 100 < ttl <= seconds
+
+
+@pytest.mark.parametrize("write", CREATING_WRITES)
 async def test_a_write_gives_a_new_or_an_existing_key_the_ttl_of_its_request(site, write):
     async with talking(site) as talk:
         for ttl_ms in (900_000, 600_000):

@@ -7,14 +7,14 @@ import math
 from collections.abc import AsyncIterator, Callable, Iterable
 from datetime import timedelta
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeAlias, TypeVar
 
 from kvclient._api.async_commands import AsyncCommands
 from kvclient._base.ttl import TTL, ExpiresAt
 from kvclient._calls import validation
 from kvclient._calls.commands import Argument, nothing, only_reply, request_of, seconds_of_pttl
 from kvclient._calls.conditions import wait_seconds
-from kvclient._calls.members import GROUP_MEMBERS, PAGE_MEMBERS, Codec, K, V, name_bytes
+from kvclient._calls.members import GROUP_MEMBERS, PAGE_MEMBERS, Codec, K, V, name_bytes, pairs_of
 from kvclient._calls.pipeline import GroupedWrite, Pipeline
 from kvclient._calls.validation import Key
 from kvclient.errors import (
@@ -28,7 +28,10 @@ from kvproto.policy.command_retries import digest_of, score_in_text, score_text
 from kvproto.process.real_time import monotonic
 
 T = TypeVar("T")
+Expiry: TypeAlias = tuple[TTL, bool]
+"""The arguments `ttl` and `keep_ttl` of a write."""
 
+_UNCHANGED: Expiry = None, False
 _BLOCK_S = 0.001, 60.0
 """The shortest and the longest time for which one request waits. Redis takes 0 to mean forever."""
 _MISSES_MAX = 3
@@ -177,11 +180,13 @@ class AsyncContainer(Generic[K, V]):
     # ---- writing ----
 
     def _pipeline(
-        self, *commands: tuple[Argument, ...], ttl: TTL = None, is_exact: bool = False
+        self, *commands: tuple[Argument, ...], expiry: Expiry = _UNCHANGED, is_exact: bool = False
     ) -> Pipeline:
         """Return the pipeline of some commands, each without the key."""
         keyed = [(name, self._key, *rest) for name, *rest in commands]
+        ttl, keep_ttl = expiry
         request = request_of(self._keyspace.name, keyed, ttl=ttl)
+        request.keep_ttl = bool(keep_ttl) and ttl is not None
         return Pipeline(request, repeat_writes=True, is_exact=is_exact)
 
     async def _complete(
@@ -194,12 +199,12 @@ class AsyncContainer(Generic[K, V]):
         self,
         *command: Argument,
         convert: Callable[[Any], T],
-        ttl: TTL = None,
+        expiry: Expiry = _UNCHANGED,
         timeout: float | None,
         is_exact: bool = False,
     ) -> T:
         """Run one command, and convert its reply. `is_exact` is as for `Pipeline`."""
-        pipeline = self._pipeline(command, ttl=ttl, is_exact=is_exact)
+        pipeline = self._pipeline(command, expiry=expiry, is_exact=is_exact)
         return await self._complete(pipeline, lambda each: convert(only_reply(each)), timeout)
 
     async def _write_and_read(
@@ -208,7 +213,7 @@ class AsyncContainer(Generic[K, V]):
         read: tuple[Argument, ...],
         convert: Callable[[Any, Any], T],
         *,
-        ttl: TTL = None,
+        expiry: Expiry = _UNCHANGED,
         timeout: float | None,
     ) -> T:
         """Run a write and a read in one request, and convert their replies."""
@@ -220,10 +225,10 @@ class AsyncContainer(Generic[K, V]):
                 raise unrepeatable(Uncertain(text)) from error
             return convert(written, results[1])
 
-        return await self._complete(self._pipeline(write, read, ttl=ttl), both, timeout)
+        return await self._complete(self._pipeline(write, read, expiry=expiry), both, timeout)
 
     async def _remove_existing(
-        self, command: str, name: Key, ttl: TTL = None, timeout: float | None = None
+        self, command: str, name: Key, expiry: Expiry = _UNCHANGED, timeout: float | None = None
     ) -> None:
         """Remove a member, or raise KeyError if it is absent."""
 
@@ -232,7 +237,12 @@ class AsyncContainer(Generic[K, V]):
                 raise KeyError(name)
 
         await self._write(
-            command, name_bytes(name), convert=require, ttl=ttl, timeout=timeout, is_exact=True
+            command,
+            name_bytes(name),
+            convert=require,
+            expiry=expiry,
+            timeout=timeout,
+            is_exact=True,
         )
 
     async def _pop_member(
@@ -313,17 +323,29 @@ class AsyncContainer(Generic[K, V]):
             left_s = ends_at - monotonic()
         return convert(reply)
 
+    def _update_of(
+        self, given: Any, named: dict[str, Any], ttl: TTL, keep_ttl: Any, timeout: float | None
+    ) -> tuple[Iterable[tuple[Key, Any]], Expiry]:
+        """Return the pairs that a mapping's `update` writes, and its expiry.
+
+        Up to 0.7.0, `keep_ttl` named a member. It still does wherever it cannot be the option.
+        """
+        is_alone = keep_ttl is True and given is None and not named and ttl is None
+        if is_alone or not isinstance(keep_ttl, bool):
+            named, keep_ttl = named | {"keep_ttl": keep_ttl}, False
+        return pairs_of(given, named, ttl=ttl, timeout=timeout), (ttl, keep_ttl)
+
     async def _write_groups(
         self,
         name: str,
         groups: Iterable[list[bytes]],
         convert: Callable[[int], T],
-        ttl: TTL,
+        expiry: Expiry,
         timeout: float | None,
     ) -> T:
         """Run a command for each group of members, and convert the sum of the replies."""
-        validation.ttl_milliseconds(ttl)  # It must be valid even if there are no members.
-        pipelines = (self._pipeline((name, *group), ttl=ttl) for group in groups)
+        validation.ttl_milliseconds(expiry[0])  # It must be valid even if there are no members.
+        pipelines = (self._pipeline((name, *group), expiry=expiry) for group in groups)
         return await self._continue(GroupedWrite(pipelines), convert, timeout)
 
     async def _continue(

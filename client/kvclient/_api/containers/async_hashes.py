@@ -20,7 +20,6 @@ from kvclient._calls.members import (
     groups_of,
     name_bytes,
     number_bytes,
-    pairs_of,
     writes_of,
 )
 from kvclient._calls.validation import Key
@@ -88,7 +87,13 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
         return [None if each is None else self._codec.value(self._key, each) for each in found]
 
     async def put(
-        self, field: Key, value: V, *, ttl: TTL = None, timeout: float | None = None
+        self,
+        field: Key,
+        value: V,
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
     ) -> None:
         """Write a field.
 
@@ -96,6 +101,7 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
             field: The field.
             value: Its new value.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
@@ -103,7 +109,11 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
             KVError: Any other failure. Nothing was written.
         """
         await self._write(
-            "HSET", *self._encoded((field, value)), convert=nothing, ttl=ttl, timeout=timeout
+            "HSET",
+            *self._encoded((field, value)),
+            convert=nothing,
+            expiry=(ttl, keep_ttl),
+            timeout=timeout,
         )
 
     async def update(  # type: ignore[override,unused-ignore]
@@ -111,6 +121,7 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
         items: Pairs[V] | AsyncSource[tuple[Key, V]] | None = None,
         *,
         ttl: TTL = None,
+        keep_ttl: bool = False,
         timeout: float | None = None,
         **named: V,
     ) -> None:
@@ -119,19 +130,26 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
         Args:
             items: A mapping, or pairs of field and value.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
-            **named: Further fields. Pass those named `items`, `ttl` or `timeout` in `items`.
+            **named: Further fields. Pass those named like another argument in `items`.
 
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
         given = items.items() if isinstance(items, AsyncMappingAccess) else items
-        pairs = pairs_of(await async_collected(given), named, ttl=ttl, timeout=timeout)
-        await self._write_groups("HSET", writes_of(pairs, self._encoded), nothing, ttl, timeout)
+        pairs, expiry = self._update_of(await async_collected(given), named, ttl, keep_ttl, timeout)
+        await self._write_groups("HSET", writes_of(pairs, self._encoded), nothing, expiry, timeout)
 
     async def setdefault(
-        self, field: Key, default: V, *, ttl: TTL = None, timeout: float | None = None
+        self,
+        field: Key,
+        default: V,
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
     ) -> V:  # type: ignore[override,unused-ignore]
         """Write a field unless it exists. This needs a majority of the key's replicas.
 
@@ -139,6 +157,7 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
             field: The field.
             default: The value to write.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -154,10 +173,18 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
             return default if is_new or stored is None else self._codec.value(self._key, stored)
 
         commands = ("HSETNX", name, value), ("HGET", name)
-        return await self._write_and_read(*commands, result, ttl=ttl, timeout=timeout)
+        return await self._write_and_read(
+            *commands, result, expiry=(ttl, keep_ttl), timeout=timeout
+        )
 
     async def incr(
-        self, field: Key, by: float = 1, *, ttl: TTL = None, timeout: float | None = None
+        self,
+        field: Key,
+        by: float = 1,
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
     ) -> Any:
         """Add to the number in a field. An absent field counts as 0.
 
@@ -168,6 +195,7 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
             field: The field.
             by: The amount, which may be negative.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -180,19 +208,22 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
         words = name_bytes(field), number_bytes("by", by)
         if not isinstance(by, int):
             return await self._write(
-                "HINCRBYFLOAT", *words, convert=float, ttl=ttl, timeout=timeout
+                "HINCRBYFLOAT", *words, convert=float, expiry=(ttl, keep_ttl), timeout=timeout
             )
-        pipeline = self._pipeline(("HINCRBY", *words), ttl=ttl)
+        pipeline = self._pipeline(("HINCRBY", *words), expiry=(ttl, keep_ttl))
         if abs(by) <= TOTAL_MAX:
             pipeline = FieldIncrement(pipeline.request, ttl)
         return await self._complete(pipeline, only_reply, timeout)
 
-    async def discard(self, *fields: Key, ttl: TTL = None, timeout: float | None = None) -> int:
+    async def discard(
+        self, *fields: Key, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
+    ) -> int:
         """Remove fields, whether or not they exist.
 
         Args:
             *fields: The fields.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
         Returns:
@@ -203,7 +234,7 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
             KVError: Any other failure. Nothing was written.
         """
         groups = writes_of(fields, lambda field: (name_bytes(field),))
-        return await self._write_groups("HDEL", groups, int, ttl, timeout)
+        return await self._write_groups("HDEL", groups, int, (ttl, keep_ttl), timeout)
 
     @overload  # type: ignore[override,unused-ignore]
     async def pop(self, field: Key, *, timeout: float | None = None) -> V: ...

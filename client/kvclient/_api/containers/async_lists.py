@@ -35,42 +35,58 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
     the key's replicas. Every call raises `WrongType` if the key has another type.
     """
 
-    async def append(self, item: V, *, ttl: TTL = None, timeout: float | None = None) -> None:
+    async def append(
+        self, item: V, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
+    ) -> None:
         """Add an item at the right end.
 
         Args:
             item: The item.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        await self._write("RPUSH", *self._encoded(item), convert=nothing, ttl=ttl, timeout=timeout)
+        await self._write(
+            "RPUSH", *self._encoded(item), convert=nothing, expiry=(ttl, keep_ttl), timeout=timeout
+        )
 
-    async def appendleft(self, item: V, *, ttl: TTL = None, timeout: float | None = None) -> None:
+    async def appendleft(
+        self, item: V, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
+    ) -> None:
         """Add an item at the left end.
 
         Args:
             item: The item.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        await self._write("LPUSH", *self._encoded(item), convert=nothing, ttl=ttl, timeout=timeout)
+        await self._write(
+            "LPUSH", *self._encoded(item), convert=nothing, expiry=(ttl, keep_ttl), timeout=timeout
+        )
 
     async def extend(
-        self, items: AsyncSource[V], *, ttl: TTL = None, timeout: float | None = None
+        self,
+        items: AsyncSource[V],
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
     ) -> None:
         """Add any number of items at the right end, in groups. This is not atomic.
 
         Args:
             items: The items.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
         Raises:
@@ -78,17 +94,27 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
             KVError: Any other failure. Nothing was changed.
         """
         await self._write_groups(
-            "RPUSH", writes_of(await async_collected(items), self._encoded), nothing, ttl, timeout
+            "RPUSH",
+            writes_of(await async_collected(items), self._encoded),
+            nothing,
+            (ttl, keep_ttl),
+            timeout,
         )
 
     async def extendleft(
-        self, items: AsyncSource[V], *, ttl: TTL = None, timeout: float | None = None
+        self,
+        items: AsyncSource[V],
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
     ) -> None:
         """Add any number of items at the left end, one after the other, which reverses them.
 
         Args:
             items: The items.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
         Raises:
@@ -96,7 +122,11 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
             KVError: Any other failure. Nothing was changed.
         """
         await self._write_groups(
-            "LPUSH", writes_of(await async_collected(items), self._encoded), nothing, ttl, timeout
+            "LPUSH",
+            writes_of(await async_collected(items), self._encoded),
+            nothing,
+            (ttl, keep_ttl),
+            timeout,
         )
 
     async def pop(self, *, wait: float = 0, timeout: float | None = None) -> V:

@@ -23,25 +23,31 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
     particular order. Every call raises `WrongType` if the key has another type.
     """
 
-    async def add(self, member: Key, *, ttl: TTL = None, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
+    async def add(  # type: ignore[override,unused-ignore]
+        self, member: Key, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
+    ) -> None:
         """Add a member.
 
         Args:
             member: The member.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        await self._write("SADD", name_bytes(member), convert=nothing, ttl=ttl, timeout=timeout)
+        await self._write(
+            "SADD", name_bytes(member), convert=nothing, expiry=(ttl, keep_ttl), timeout=timeout
+        )
 
     async def update(
         self,
         members: AsyncSource[Key] = (),
         *more: AsyncSource[Key],
         ttl: TTL = None,
+        keep_ttl: bool = False,
         timeout: float | None = None,
     ) -> None:
         """Add any number of members, in groups. This is not atomic.
@@ -50,34 +56,45 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
             members: The members.
             *more: Further iterables of members.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        await self._write_groups("SADD", await _groups(members, *more), nothing, ttl, timeout)
+        await self._write_groups(
+            "SADD", await _groups(members, *more), nothing, (ttl, keep_ttl), timeout
+        )
 
-    async def discard(self, member: Key, *, ttl: TTL = None, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
+    async def discard(  # type: ignore[override,unused-ignore]
+        self, member: Key, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
+    ) -> None:
         """Remove a member, whether or not the set has it.
 
         Args:
             member: The member.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        await self._write("SREM", name_bytes(member), convert=nothing, ttl=ttl, timeout=timeout)
+        await self._write(
+            "SREM", name_bytes(member), convert=nothing, expiry=(ttl, keep_ttl), timeout=timeout
+        )
 
-    async def remove(self, member: Key, *, ttl: TTL = None, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
+    async def remove(  # type: ignore[override,unused-ignore]
+        self, member: Key, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
+    ) -> None:
         """Remove a member that the set has.
 
         Args:
             member: The member.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
@@ -85,13 +102,14 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        await self._remove_existing("SREM", member, ttl, timeout)
+        await self._remove_existing("SREM", member, (ttl, keep_ttl), timeout)
 
     async def difference_update(
         self,
         members: AsyncSource[Key] = (),
         *more: AsyncSource[Key],
         ttl: TTL = None,
+        keep_ttl: bool = False,
         timeout: float | None = None,
     ) -> None:
         """Remove any number of members, in groups. This is not atomic.
@@ -100,13 +118,16 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
             members: The members.
             *more: Further iterables of members.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        await self._write_groups("SREM", await _groups(members, *more), nothing, ttl, timeout)
+        await self._write_groups(
+            "SREM", await _groups(members, *more), nothing, (ttl, keep_ttl), timeout
+        )
 
     async def pop(self, *, timeout: float | None = None) -> K:
         """Remove a random member, which no other caller gets. This needs a majority of replicas.
@@ -217,31 +238,48 @@ class AsyncRemoteHyperLogLog(AsyncContainer[Any, Any], AsyncEstimateAccess):
     another type.
     """
 
-    async def add(self, element: Key, *, timeout: float | None = None) -> None:
+    async def add(
+        self, element: Key, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
+    ) -> None:
         """Add an element.
 
         Args:
             element: The element, as str or bytes.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        await self._write("PFADD", name_bytes(element), convert=nothing, timeout=timeout)
+        await self._write(
+            "PFADD", name_bytes(element), convert=nothing, expiry=(ttl, keep_ttl), timeout=timeout
+        )
 
-    async def update(self, elements: AsyncSource[Key], *, timeout: float | None = None) -> None:
+    async def update(
+        self,
+        elements: AsyncSource[Key],
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
+    ) -> None:
         """Add any number of elements, in groups. This is not atomic.
 
         Args:
             elements: The elements, as str or bytes.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        await self._write_groups("PFADD", await _groups(elements), nothing, None, timeout)
+        await self._write_groups(
+            "PFADD", await _groups(elements), nothing, (ttl, keep_ttl), timeout
+        )
 
     async def count(self, *others: Key, r: int | None = None, timeout: float | None = None) -> int:
         """Estimate the number of distinct elements.
@@ -260,18 +298,28 @@ class AsyncRemoteHyperLogLog(AsyncContainer[Any, Any], AsyncEstimateAccess):
         """
         return int(await self._read("PFCOUNT", *map(key_bytes, others), r=r, timeout=timeout))
 
-    async def merge(self, *others: Key, timeout: float | None = None) -> None:
+    async def merge(
+        self, *others: Key, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
+    ) -> None:
         """Add the elements of other HyperLogLogs.
 
         Args:
             *others: Their keys in this keyspace.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        await self._write("PFMERGE", *map(key_bytes, others), convert=nothing, timeout=timeout)
+        await self._write(
+            "PFMERGE",
+            *map(key_bytes, others),
+            convert=nothing,
+            expiry=(ttl, keep_ttl),
+            timeout=timeout,
+        )
 
 
 def _encoded(member: Key) -> tuple[bytes]:

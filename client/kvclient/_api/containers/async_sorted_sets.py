@@ -19,7 +19,6 @@ from kvclient._calls.members import (
     inclusive,
     name_bytes,
     number_bytes,
-    pairs_of,
     writes_of,
 )
 from kvclient._calls.score_pages import ScorePages
@@ -71,7 +70,13 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
         return default if score is None else float(score)
 
     async def put(
-        self, member: Key, score: float, *, ttl: TTL = None, timeout: float | None = None
+        self,
+        member: Key,
+        score: float,
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
     ) -> None:
         """Add a member, or change its score.
 
@@ -79,6 +84,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             member: The member.
             score: Its new score.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
@@ -86,7 +92,11 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             KVError: Any other failure. Nothing was written.
         """
         await self._write(
-            "ZADD", *_encoded((member, score)), convert=nothing, ttl=ttl, timeout=timeout
+            "ZADD",
+            *_encoded((member, score)),
+            convert=nothing,
+            expiry=(ttl, keep_ttl),
+            timeout=timeout,
         )
 
     async def update(  # type: ignore[override,unused-ignore]
@@ -94,6 +104,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
         scores: Pairs[float] | AsyncSource[tuple[Key, float]] | None = None,
         *,
         ttl: TTL = None,
+        keep_ttl: bool = False,
         timeout: float | None = None,
         **named: float,
     ) -> None:
@@ -102,19 +113,26 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
         Args:
             scores: A mapping, or pairs of member and score.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
-            **named: Further members. Pass those named `scores`, `ttl` or `timeout` in `scores`.
+            **named: Further members. Pass those named like another argument in `scores`.
 
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
         given = scores.items() if isinstance(scores, AsyncMappingAccess) else scores
-        pairs = pairs_of(await async_collected(given), named, ttl=ttl, timeout=timeout)
-        await self._write_groups("ZADD", writes_of(pairs, _encoded), nothing, ttl, timeout)
+        pairs, expiry = self._update_of(await async_collected(given), named, ttl, keep_ttl, timeout)
+        await self._write_groups("ZADD", writes_of(pairs, _encoded), nothing, expiry, timeout)
 
     async def setdefault(
-        self, member: Key, default: float, *, ttl: TTL = None, timeout: float | None = None
+        self,
+        member: Key,
+        default: float,
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
     ) -> float:  # type: ignore[override,unused-ignore]
         """Add a member unless it exists. This needs a majority of the key's replicas.
 
@@ -122,6 +140,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             member: The member.
             default: The score of a new member.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -137,10 +156,18 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
         def result(is_new: int, found: float | None) -> float:
             return float(default if is_new or found is None else found)
 
-        return await self._write_and_read(*commands, result, ttl=ttl, timeout=timeout)
+        return await self._write_and_read(
+            *commands, result, expiry=(ttl, keep_ttl), timeout=timeout
+        )
 
     async def keep_highest(
-        self, member: Key, score: float, *, ttl: TTL = None, timeout: float | None = None
+        self,
+        member: Key,
+        score: float,
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
     ) -> bool:
         """Set a member's score unless it has a higher one. This needs a majority of replicas.
 
@@ -148,6 +175,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             member: The member, which is added if it is absent.
             score: The new score.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -158,10 +186,18 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             KVError: Any other failure. Nothing was changed.
         """
         words = _encoded((member, score))
-        return await self._write("ZADD", "GT", "CH", *words, convert=bool, ttl=ttl, timeout=timeout)
+        return await self._write(
+            "ZADD", "GT", "CH", *words, convert=bool, expiry=(ttl, keep_ttl), timeout=timeout
+        )
 
     async def keep_lowest(
-        self, member: Key, score: float, *, ttl: TTL = None, timeout: float | None = None
+        self,
+        member: Key,
+        score: float,
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
     ) -> bool:
         """Set a member's score unless it has a lower one. This needs a majority of replicas.
 
@@ -169,6 +205,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             member: The member, which is added if it is absent.
             score: The new score.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -179,10 +216,18 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             KVError: Any other failure. Nothing was changed.
         """
         words = _encoded((member, score))
-        return await self._write("ZADD", "LT", "CH", *words, convert=bool, ttl=ttl, timeout=timeout)
+        return await self._write(
+            "ZADD", "LT", "CH", *words, convert=bool, expiry=(ttl, keep_ttl), timeout=timeout
+        )
 
     async def incr(
-        self, member: Key, by: float = 1, *, ttl: TTL = None, timeout: float | None = None
+        self,
+        member: Key,
+        by: float = 1,
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
     ) -> float:
         """Add to a member's score, or to 0. This needs a majority of the key's replicas.
 
@@ -190,6 +235,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             member: The member.
             by: The amount, which may be negative.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -200,14 +246,19 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             KVError: Any other failure. Nothing was changed.
         """
         words = number_bytes("by", by), name_bytes(member)
-        return await self._write("ZINCRBY", *words, convert=float, ttl=ttl, timeout=timeout)
+        return await self._write(
+            "ZINCRBY", *words, convert=float, expiry=(ttl, keep_ttl), timeout=timeout
+        )
 
-    async def discard(self, *members: Key, ttl: TTL = None, timeout: float | None = None) -> int:
+    async def discard(
+        self, *members: Key, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
+    ) -> int:
         """Remove members, whether or not they exist.
 
         Args:
             *members: The members.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
         Returns:
@@ -218,16 +269,24 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             KVError: Any other failure. Nothing was written.
         """
         groups = writes_of(members, lambda member: (name_bytes(member),))
-        return await self._write_groups("ZREM", groups, int, ttl, timeout)
+        return await self._write_groups("ZREM", groups, int, (ttl, keep_ttl), timeout)
 
     async def discard_between(
-        self, low: float, high: float, *, timeout: float | None = None
+        self,
+        low: float,
+        high: float,
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
     ) -> int:
         """Remove the members whose scores lie in a range.
 
         Args:
             low: The lowest score, inclusive.
             high: The highest score, inclusive.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -238,7 +297,11 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             KVError: Any other failure. Nothing was written.
         """
         return await self._write(
-            "ZREMRANGEBYSCORE", *_bounds(low, high), convert=int, timeout=timeout
+            "ZREMRANGEBYSCORE",
+            *_bounds(low, high),
+            convert=int,
+            expiry=(ttl, keep_ttl),
+            timeout=timeout,
         )
 
     @overload  # type: ignore[override,unused-ignore]

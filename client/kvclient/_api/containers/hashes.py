@@ -21,7 +21,6 @@ from kvclient._calls.members import (
     groups_of,
     name_bytes,
     number_bytes,
-    pairs_of,
     writes_of,
 )
 from kvclient._calls.validation import Key
@@ -88,13 +87,22 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
             found += self._read("HMGET", *group, r=r, timeout=timeout)
         return [None if each is None else self._codec.value(self._key, each) for each in found]
 
-    def put(self, field: Key, value: V, *, ttl: TTL = None, timeout: float | None = None) -> None:
+    def put(
+        self,
+        field: Key,
+        value: V,
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
+    ) -> None:
         """Write a field.
 
         Args:
             field: The field.
             value: Its new value.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
@@ -102,7 +110,11 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
             KVError: Any other failure. Nothing was written.
         """
         self._write(
-            "HSET", *self._encoded((field, value)), convert=nothing, ttl=ttl, timeout=timeout
+            "HSET",
+            *self._encoded((field, value)),
+            convert=nothing,
+            expiry=(ttl, keep_ttl),
+            timeout=timeout,
         )
 
     def update(  # type: ignore[override,unused-ignore]
@@ -110,6 +122,7 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
         items: Pairs[V] | Source[tuple[Key, V]] | None = None,
         *,
         ttl: TTL = None,
+        keep_ttl: bool = False,
         timeout: float | None = None,
         **named: V,
     ) -> None:
@@ -118,19 +131,26 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
         Args:
             items: A mapping, or pairs of field and value.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
-            **named: Further fields. Pass those named `items`, `ttl` or `timeout` in `items`.
+            **named: Further fields. Pass those named like another argument in `items`.
 
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
         given = items.items() if isinstance(items, MappingAccess) else items
-        pairs = pairs_of(collected(given), named, ttl=ttl, timeout=timeout)
-        self._write_groups("HSET", writes_of(pairs, self._encoded), nothing, ttl, timeout)
+        pairs, expiry = self._update_of(collected(given), named, ttl, keep_ttl, timeout)
+        self._write_groups("HSET", writes_of(pairs, self._encoded), nothing, expiry, timeout)
 
     def setdefault(
-        self, field: Key, default: V, *, ttl: TTL = None, timeout: float | None = None
+        self,
+        field: Key,
+        default: V,
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
     ) -> V:  # type: ignore[override,unused-ignore]
         """Write a field unless it exists. This needs a majority of the key's replicas.
 
@@ -138,6 +158,7 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
             field: The field.
             default: The value to write.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -153,10 +174,16 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
             return default if is_new or stored is None else self._codec.value(self._key, stored)
 
         commands = ("HSETNX", name, value), ("HGET", name)
-        return self._write_and_read(*commands, result, ttl=ttl, timeout=timeout)
+        return self._write_and_read(*commands, result, expiry=(ttl, keep_ttl), timeout=timeout)
 
     def incr(
-        self, field: Key, by: float = 1, *, ttl: TTL = None, timeout: float | None = None
+        self,
+        field: Key,
+        by: float = 1,
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
     ) -> Any:
         """Add to the number in a field. An absent field counts as 0.
 
@@ -167,6 +194,7 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
             field: The field.
             by: The amount, which may be negative.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -178,18 +206,23 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
         """
         words = name_bytes(field), number_bytes("by", by)
         if not isinstance(by, int):
-            return self._write("HINCRBYFLOAT", *words, convert=float, ttl=ttl, timeout=timeout)
-        pipeline = self._pipeline(("HINCRBY", *words), ttl=ttl)
+            return self._write(
+                "HINCRBYFLOAT", *words, convert=float, expiry=(ttl, keep_ttl), timeout=timeout
+            )
+        pipeline = self._pipeline(("HINCRBY", *words), expiry=(ttl, keep_ttl))
         if abs(by) <= TOTAL_MAX:
             pipeline = FieldIncrement(pipeline.request, ttl)
         return self._complete(pipeline, only_reply, timeout)
 
-    def discard(self, *fields: Key, ttl: TTL = None, timeout: float | None = None) -> int:
+    def discard(
+        self, *fields: Key, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
+    ) -> int:
         """Remove fields, whether or not they exist.
 
         Args:
             *fields: The fields.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
         Returns:
@@ -200,7 +233,7 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
             KVError: Any other failure. Nothing was written.
         """
         groups = writes_of(fields, lambda field: (name_bytes(field),))
-        return self._write_groups("HDEL", groups, int, ttl, timeout)
+        return self._write_groups("HDEL", groups, int, (ttl, keep_ttl), timeout)
 
     @overload  # type: ignore[override,unused-ignore]
     def pop(self, field: Key, *, timeout: float | None = None) -> V: ...

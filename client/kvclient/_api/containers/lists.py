@@ -36,40 +36,58 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
     the key's replicas. Every call raises `WrongType` if the key has another type.
     """
 
-    def append(self, item: V, *, ttl: TTL = None, timeout: float | None = None) -> None:
+    def append(
+        self, item: V, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
+    ) -> None:
         """Add an item at the right end.
 
         Args:
             item: The item.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        self._write("RPUSH", *self._encoded(item), convert=nothing, ttl=ttl, timeout=timeout)
+        self._write(
+            "RPUSH", *self._encoded(item), convert=nothing, expiry=(ttl, keep_ttl), timeout=timeout
+        )
 
-    def appendleft(self, item: V, *, ttl: TTL = None, timeout: float | None = None) -> None:
+    def appendleft(
+        self, item: V, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
+    ) -> None:
         """Add an item at the left end.
 
         Args:
             item: The item.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        self._write("LPUSH", *self._encoded(item), convert=nothing, ttl=ttl, timeout=timeout)
+        self._write(
+            "LPUSH", *self._encoded(item), convert=nothing, expiry=(ttl, keep_ttl), timeout=timeout
+        )
 
-    def extend(self, items: Source[V], *, ttl: TTL = None, timeout: float | None = None) -> None:
+    def extend(
+        self,
+        items: Source[V],
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
+    ) -> None:
         """Add any number of items at the right end, in groups. This is not atomic.
 
         Args:
             items: The items.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
         Raises:
@@ -77,17 +95,27 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
             KVError: Any other failure. Nothing was changed.
         """
         self._write_groups(
-            "RPUSH", writes_of(collected(items), self._encoded), nothing, ttl, timeout
+            "RPUSH",
+            writes_of(collected(items), self._encoded),
+            nothing,
+            (ttl, keep_ttl),
+            timeout,
         )
 
     def extendleft(
-        self, items: Source[V], *, ttl: TTL = None, timeout: float | None = None
+        self,
+        items: Source[V],
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
     ) -> None:
         """Add any number of items at the left end, one after the other, which reverses them.
 
         Args:
             items: The items.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
         Raises:
@@ -95,7 +123,11 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
             KVError: Any other failure. Nothing was changed.
         """
         self._write_groups(
-            "LPUSH", writes_of(collected(items), self._encoded), nothing, ttl, timeout
+            "LPUSH",
+            writes_of(collected(items), self._encoded),
+            nothing,
+            (ttl, keep_ttl),
+            timeout,
         )
 
     def pop(self, *, wait: float = 0, timeout: float | None = None) -> V:

@@ -24,25 +24,31 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
     particular order. Every call raises `WrongType` if the key has another type.
     """
 
-    def add(self, member: Key, *, ttl: TTL = None, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
+    def add(  # type: ignore[override,unused-ignore]
+        self, member: Key, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
+    ) -> None:
         """Add a member.
 
         Args:
             member: The member.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        self._write("SADD", name_bytes(member), convert=nothing, ttl=ttl, timeout=timeout)
+        self._write(
+            "SADD", name_bytes(member), convert=nothing, expiry=(ttl, keep_ttl), timeout=timeout
+        )
 
     def update(
         self,
         members: Source[Key] = (),
         *more: Source[Key],
         ttl: TTL = None,
+        keep_ttl: bool = False,
         timeout: float | None = None,
     ) -> None:
         """Add any number of members, in groups. This is not atomic.
@@ -51,34 +57,43 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
             members: The members.
             *more: Further iterables of members.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        self._write_groups("SADD", _groups(members, *more), nothing, ttl, timeout)
+        self._write_groups("SADD", _groups(members, *more), nothing, (ttl, keep_ttl), timeout)
 
-    def discard(self, member: Key, *, ttl: TTL = None, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
+    def discard(  # type: ignore[override,unused-ignore]
+        self, member: Key, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
+    ) -> None:
         """Remove a member, whether or not the set has it.
 
         Args:
             member: The member.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        self._write("SREM", name_bytes(member), convert=nothing, ttl=ttl, timeout=timeout)
+        self._write(
+            "SREM", name_bytes(member), convert=nothing, expiry=(ttl, keep_ttl), timeout=timeout
+        )
 
-    def remove(self, member: Key, *, ttl: TTL = None, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
+    def remove(  # type: ignore[override,unused-ignore]
+        self, member: Key, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
+    ) -> None:
         """Remove a member that the set has.
 
         Args:
             member: The member.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
@@ -86,13 +101,14 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        self._remove_existing("SREM", member, ttl, timeout)
+        self._remove_existing("SREM", member, (ttl, keep_ttl), timeout)
 
     def difference_update(
         self,
         members: Source[Key] = (),
         *more: Source[Key],
         ttl: TTL = None,
+        keep_ttl: bool = False,
         timeout: float | None = None,
     ) -> None:
         """Remove any number of members, in groups. This is not atomic.
@@ -101,13 +117,14 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
             members: The members.
             *more: Further iterables of members.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        self._write_groups("SREM", _groups(members, *more), nothing, ttl, timeout)
+        self._write_groups("SREM", _groups(members, *more), nothing, (ttl, keep_ttl), timeout)
 
     def pop(self, *, timeout: float | None = None) -> K:
         """Remove a random member, which no other caller gets. This needs a majority of replicas.
@@ -208,31 +225,46 @@ class RemoteHyperLogLog(Container[Any, Any], EstimateAccess):
     another type.
     """
 
-    def add(self, element: Key, *, timeout: float | None = None) -> None:
+    def add(
+        self, element: Key, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
+    ) -> None:
         """Add an element.
 
         Args:
             element: The element, as str or bytes.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        self._write("PFADD", name_bytes(element), convert=nothing, timeout=timeout)
+        self._write(
+            "PFADD", name_bytes(element), convert=nothing, expiry=(ttl, keep_ttl), timeout=timeout
+        )
 
-    def update(self, elements: Source[Key], *, timeout: float | None = None) -> None:
+    def update(
+        self,
+        elements: Source[Key],
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
+    ) -> None:
         """Add any number of elements, in groups. This is not atomic.
 
         Args:
             elements: The elements, as str or bytes.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        self._write_groups("PFADD", _groups(elements), nothing, None, timeout)
+        self._write_groups("PFADD", _groups(elements), nothing, (ttl, keep_ttl), timeout)
 
     def count(self, *others: Key, r: int | None = None, timeout: float | None = None) -> int:
         """Estimate the number of distinct elements.
@@ -251,18 +283,28 @@ class RemoteHyperLogLog(Container[Any, Any], EstimateAccess):
         """
         return int(self._read("PFCOUNT", *map(key_bytes, others), r=r, timeout=timeout))
 
-    def merge(self, *others: Key, timeout: float | None = None) -> None:
+    def merge(
+        self, *others: Key, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
+    ) -> None:
         """Add the elements of other HyperLogLogs.
 
         Args:
             *others: Their keys in this keyspace.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        self._write("PFMERGE", *map(key_bytes, others), convert=nothing, timeout=timeout)
+        self._write(
+            "PFMERGE",
+            *map(key_bytes, others),
+            convert=nothing,
+            expiry=(ttl, keep_ttl),
+            timeout=timeout,
+        )
 
 
 def _encoded(member: Key) -> tuple[bytes]:

@@ -20,7 +20,6 @@ from kvclient._calls.members import (
     inclusive,
     name_bytes,
     number_bytes,
-    pairs_of,
     writes_of,
 )
 from kvclient._calls.score_pages import ScorePages
@@ -72,7 +71,13 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
         return default if score is None else float(score)
 
     def put(
-        self, member: Key, score: float, *, ttl: TTL = None, timeout: float | None = None
+        self,
+        member: Key,
+        score: float,
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
     ) -> None:
         """Add a member, or change its score.
 
@@ -80,19 +85,27 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             member: The member.
             score: Its new score.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        self._write("ZADD", *_encoded((member, score)), convert=nothing, ttl=ttl, timeout=timeout)
+        self._write(
+            "ZADD",
+            *_encoded((member, score)),
+            convert=nothing,
+            expiry=(ttl, keep_ttl),
+            timeout=timeout,
+        )
 
     def update(  # type: ignore[override,unused-ignore]
         self,
         scores: Pairs[float] | Source[tuple[Key, float]] | None = None,
         *,
         ttl: TTL = None,
+        keep_ttl: bool = False,
         timeout: float | None = None,
         **named: float,
     ) -> None:
@@ -101,19 +114,26 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
         Args:
             scores: A mapping, or pairs of member and score.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
-            **named: Further members. Pass those named `scores`, `ttl` or `timeout` in `scores`.
+            **named: Further members. Pass those named like another argument in `scores`.
 
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
         given = scores.items() if isinstance(scores, MappingAccess) else scores
-        pairs = pairs_of(collected(given), named, ttl=ttl, timeout=timeout)
-        self._write_groups("ZADD", writes_of(pairs, _encoded), nothing, ttl, timeout)
+        pairs, expiry = self._update_of(collected(given), named, ttl, keep_ttl, timeout)
+        self._write_groups("ZADD", writes_of(pairs, _encoded), nothing, expiry, timeout)
 
     def setdefault(
-        self, member: Key, default: float, *, ttl: TTL = None, timeout: float | None = None
+        self,
+        member: Key,
+        default: float,
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
     ) -> float:  # type: ignore[override,unused-ignore]
         """Add a member unless it exists. This needs a majority of the key's replicas.
 
@@ -121,6 +141,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             member: The member.
             default: The score of a new member.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -136,10 +157,16 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
         def result(is_new: int, found: float | None) -> float:
             return float(default if is_new or found is None else found)
 
-        return self._write_and_read(*commands, result, ttl=ttl, timeout=timeout)
+        return self._write_and_read(*commands, result, expiry=(ttl, keep_ttl), timeout=timeout)
 
     def keep_highest(
-        self, member: Key, score: float, *, ttl: TTL = None, timeout: float | None = None
+        self,
+        member: Key,
+        score: float,
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
     ) -> bool:
         """Set a member's score unless it has a higher one. This needs a majority of replicas.
 
@@ -147,6 +174,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             member: The member, which is added if it is absent.
             score: The new score.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -157,10 +185,18 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             KVError: Any other failure. Nothing was changed.
         """
         words = _encoded((member, score))
-        return self._write("ZADD", "GT", "CH", *words, convert=bool, ttl=ttl, timeout=timeout)
+        return self._write(
+            "ZADD", "GT", "CH", *words, convert=bool, expiry=(ttl, keep_ttl), timeout=timeout
+        )
 
     def keep_lowest(
-        self, member: Key, score: float, *, ttl: TTL = None, timeout: float | None = None
+        self,
+        member: Key,
+        score: float,
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
     ) -> bool:
         """Set a member's score unless it has a lower one. This needs a majority of replicas.
 
@@ -168,6 +204,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             member: The member, which is added if it is absent.
             score: The new score.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -178,10 +215,18 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             KVError: Any other failure. Nothing was changed.
         """
         words = _encoded((member, score))
-        return self._write("ZADD", "LT", "CH", *words, convert=bool, ttl=ttl, timeout=timeout)
+        return self._write(
+            "ZADD", "LT", "CH", *words, convert=bool, expiry=(ttl, keep_ttl), timeout=timeout
+        )
 
     def incr(
-        self, member: Key, by: float = 1, *, ttl: TTL = None, timeout: float | None = None
+        self,
+        member: Key,
+        by: float = 1,
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
     ) -> float:
         """Add to a member's score, or to 0. This needs a majority of the key's replicas.
 
@@ -189,6 +234,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             member: The member.
             by: The amount, which may be negative.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -199,14 +245,19 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             KVError: Any other failure. Nothing was changed.
         """
         words = number_bytes("by", by), name_bytes(member)
-        return self._write("ZINCRBY", *words, convert=float, ttl=ttl, timeout=timeout)
+        return self._write(
+            "ZINCRBY", *words, convert=float, expiry=(ttl, keep_ttl), timeout=timeout
+        )
 
-    def discard(self, *members: Key, ttl: TTL = None, timeout: float | None = None) -> int:
+    def discard(
+        self, *members: Key, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
+    ) -> int:
         """Remove members, whether or not they exist.
 
         Args:
             *members: The members.
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
         Returns:
@@ -217,14 +268,24 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             KVError: Any other failure. Nothing was written.
         """
         groups = writes_of(members, lambda member: (name_bytes(member),))
-        return self._write_groups("ZREM", groups, int, ttl, timeout)
+        return self._write_groups("ZREM", groups, int, (ttl, keep_ttl), timeout)
 
-    def discard_between(self, low: float, high: float, *, timeout: float | None = None) -> int:
+    def discard_between(
+        self,
+        low: float,
+        high: float,
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
+    ) -> int:
         """Remove the members whose scores lie in a range.
 
         Args:
             low: The lowest score, inclusive.
             high: The highest score, inclusive.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -234,7 +295,13 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        return self._write("ZREMRANGEBYSCORE", *_bounds(low, high), convert=int, timeout=timeout)
+        return self._write(
+            "ZREMRANGEBYSCORE",
+            *_bounds(low, high),
+            convert=int,
+            expiry=(ttl, keep_ttl),
+            timeout=timeout,
+        )
 
     @overload  # type: ignore[override,unused-ignore]
     def pop(self, member: Key, *, timeout: float | None = None) -> float: ...

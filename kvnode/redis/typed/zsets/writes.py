@@ -151,6 +151,7 @@ def remove_selected(reader: IndexReader, selection: Selection) -> Steps[int]:
         yield from _delete(reader.key, names, [each.entry for each in found])
         return found
 
+    yield from reader.key.renew()
     if not (found := (yield from remove_some(reader, selection))):
         if session.terms.is_retry:  # An earlier attempt may have removed the last member.
             yield from reader.key.after_removal()
