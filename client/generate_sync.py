@@ -38,6 +38,7 @@ SOURCES = (
     "_api/async_keys.py",
     "_api/async_keyspace.py",
     "_api/async_lease.py",
+    "_api/async_modification.py",
     "_api/async_regional_lock.py",
     "_api/async_typed.py",
     "_api/async_update_queue.py",

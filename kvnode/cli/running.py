@@ -11,6 +11,7 @@ from __future__ import annotations
 import io
 import os
 import sys
+import warnings
 
 from kvnode.cli import interrupts
 
@@ -60,6 +61,7 @@ def run(words: list[str]) -> int:
             # gRPC's log lines add nothing to the CLI's own error message.
             os.environ["GRPC_VERBOSITY"] = "NONE"
         _open_streams()
+        warnings.filterwarnings("ignore", "scans take no patterns")  # The commands print a note.
         from kvnode.cli import dispatch, errors  # noqa: PLC0415 (after the signal handlers)
 
     try:

@@ -31,7 +31,7 @@ from typing import Generic
 from kvclient._api.async_lease import AsyncLease
 from kvclient._api.async_regional_lock import AsyncRegionalLock
 from kvclient._base.background import AsyncRepeater
-from kvclient._base.key_names import Entry, Name
+from kvclient._base.key_names import Entry, Name, describe
 from kvclient._base.ttl import ExpiresAt, Lifetime
 from kvclient._calls import responses, validation
 from kvclient._calls.async_connection import AsyncConnection
@@ -89,20 +89,6 @@ def _lock_name(name: Name, region: str = "") -> Entry:
 def range_marker(collection: bytes) -> Entry:
     """Return the entry whose delete invalidates all computations in a collection."""
     return _lock_name(Entry(collection, b""))  # No key is empty, so no lock has this name.
-
-
-@contextmanager
-def _optional(step: str, errors: tuple[type[KVError], ...] = (KVError,)) -> Iterator[None]:
-    """Log and skip a step that fails with one of these errors."""
-    try:
-        yield
-    except errors as error:
-        _warn(step, error)
-
-
-def _warn(step: str, error: Exception) -> None:
-    fields = {"step": step, "reason": str(error)}
-    log.warning("get_or_set_degraded: %s failed: %s", step, error, extra=fields)
 
 
 class _Budget:
@@ -203,13 +189,30 @@ class AsyncCacheMiss(Generic[T]):
     async def read(self) -> tuple[T] | None:
         """Return the key's value in a tuple, or None if it is absent or cannot be read now."""
         self.may_store, began = False, _now()
-        with _optional("read", (CorruptData, Overloaded, Timeout, Unavailable)):
+        with self._optional("read", (CorruptData, Overloaded, Timeout, Unavailable)):
             with self._budget.request() as timeout_s:
                 get = await self._get(timeout_s)
             if (found := self._decoded(get)) is not None:
                 return found
             self._note_absence(get, began)
         return None
+
+    @contextmanager
+    def _optional(
+        self, step: str, errors: tuple[type[KVError], ...] = (KVError,)
+    ) -> Iterator[None]:
+        """Log and skip a step that fails with one of these errors."""
+        try:
+            yield
+        except errors as error:
+            self._warn(step, error)
+
+    def _warn(self, step: str, error: Exception) -> None:
+        log.warning(
+            "get_or_set_degraded: %s failed for %s in keyspace %s: %s",
+            *(step, describe(self._name), self._keyspace, error),
+            extra={"step": step, "reason": str(error)},
+        )
 
     def _decode(self, stored: bytes) -> T:
         name = self._name
@@ -227,7 +230,7 @@ class AsyncCacheMiss(Generic[T]):
         except DecodeError as error:
             if not self._has_warned_of_format:
                 self._has_warned_of_format = True
-                _warn("decode", error)
+                self._warn("decode", error)
             return None
 
     async def _get(self, timeout_s: float, name: Name | None = None) -> Operation:
@@ -252,7 +255,7 @@ class AsyncCacheMiss(Generic[T]):
     async def must_wait(self, lease_s: float) -> bool:
         """Try to take the lock, and return whether another caller holds it."""
         lock = self._new_lock(lease_s)
-        with _optional("lock"):
+        with self._optional("lock"):
             try:
                 self._lock = await lock.acquire()
             except LockTimeout:
@@ -281,7 +284,7 @@ class AsyncCacheMiss(Generic[T]):
         """Note the range marker, and read the key now and then in the background, until `close`."""
         if self.may_store and self._marker is not None:
             self.may_store = False
-            with _optional("read"), self._budget.request() as timeout_s:
+            with self._optional("read"), self._budget.request() as timeout_s:
                 self._marker_context = (await self._get(timeout_s, self._marker)).seen
                 self.may_store = True
         if self.may_store:
@@ -321,11 +324,11 @@ class AsyncCacheMiss(Generic[T]):
             value = self._format.encode(result)
             result = self._decode(value)
         except (TypeError, KVError) as error:
-            _warn("encode", error)
+            self._warn("encode", error)
             value = None
         if not self.may_store:
             return result
-        with _optional("store"):
+        with self._optional("store"):
             # A write that the check misses is newer than this, which older nodes depend on.
             timestamp = max(self._connection.wall_ms() << LOGICAL_BITS, self._floor + 1)
             with self._budget.request() as timeout_s:
@@ -365,5 +368,5 @@ class AsyncCacheMiss(Generic[T]):
                 await self._watcher.stop()
         finally:
             if self._lock is not None:
-                with _optional("release"):
+                with self._optional("release"):
                     await self._lock.release()

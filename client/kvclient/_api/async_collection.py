@@ -13,6 +13,7 @@ from typing import Any
 from kvclient._api.async_cache_miss import range_marker
 from kvclient._api.async_claims import AsyncClaims
 from kvclient._api.async_typed import AsyncTypedKeys
+from kvclient._base.advice import CollectionAdvice, warn_of_pattern
 from kvclient._calls import responses, validation
 from kvclient._calls.async_connection import AsyncConnection
 from kvclient._calls.async_scan_iterators import AsyncListing
@@ -25,7 +26,7 @@ from kvclient.results import Claimed
 from kvproto import kv_pb2 as pb
 
 
-class AsyncCollection(AsyncClaims):
+class AsyncCollection(CollectionAdvice, AsyncClaims):
     """A named set of keys in one partition, sorted by their bytes, that supports range scans.
 
     Get one from a keyspace's `collection` method. A scan returns a key that exists throughout the
@@ -274,6 +275,17 @@ class AsyncCollection(AsyncClaims):
             )
         return deleted
 
+    async def clear(self, *, timeout: float | None = None) -> None:
+        """Delete all entries, as `delete_range` does without bounds. This is not atomic.
+
+        Args:
+            timeout: Seconds for each page and for each batch. Defaults to the client's timeout.
+
+        Raises:
+            KVError: A request failed. Some entries may be gone; call it again to delete the rest.
+        """
+        await self.delete_range(timeout=timeout)
+
     async def claim(self, *, timeout: float | None = None) -> Claimed[bytes, bytes] | None:
         """Remove one of the first entries and return it. Each entry goes to at most one caller.
 
@@ -306,7 +318,7 @@ class AsyncCollection(AsyncClaims):
         consistency: str | None,
         reverse: bool = False,
     ) -> pb.ListRequest:
-        return validation.listing(
+        request = validation.listing(
             self._name,
             what,
             r,
@@ -316,15 +328,19 @@ class AsyncCollection(AsyncClaims):
             bounds=bounds,
             is_reverse=reverse,
         )
+        if bounds[1] is None:  # A keyspace's methods take a prefix where these take the start.
+            warn_of_pattern(request.start)
+        return request
 
 
-class AsyncTypedCollection(AsyncTypedKeys[T]):
+class AsyncTypedCollection(CollectionAdvice, AsyncTypedKeys[T]):
     """A typed view of a collection, from `as_text`, `as_json`, `as_model` or `as_codec`.
 
     Attributes:
         raw: The collection itself, for bytes and for calls such as `get_record`.
         count: The collection's `count` method.
         delete_range: The collection's `delete_range` method.
+        clear: The collection's `clear` method.
     """
 
     def __init__(self, raw: AsyncCollection, value_format: Format[T]) -> None:
@@ -332,6 +348,7 @@ class AsyncTypedCollection(AsyncTypedKeys[T]):
         self.raw = raw
         self.count = raw.count
         self.delete_range = raw.delete_range
+        self.clear = raw.clear
 
     def __aiter__(self) -> AsyncIterator[str]:
         return aiter(self.keys())

@@ -10,12 +10,12 @@ from functools import partial
 from typing import Never, TypeVar, overload
 
 from kvclient._api.async_caching import AsyncCaching
-from kvclient._api.async_conditional import AsyncConditional
 from kvclient._api.async_counters import AsyncCounters
 from kvclient._api.async_expiry import AsyncExpiry
+from kvclient._api.async_modification import AsyncModifying
 from kvclient._api.async_update_queue import AsyncUpdateTurn
 from kvclient._api.mixins import AsyncItemAccess
-from kvclient._base.advice import hide_catch_alls, wrong_put
+from kvclient._base.advice import explain_missing, hide_catch_alls, wrong_put
 from kvclient._base.sources import AsyncSource, async_chunks
 from kvclient._base.ttl import TTL
 from kvclient._calls import large_values, responses, validation
@@ -45,7 +45,7 @@ from kvproto.process.real_time import monotonic
 DefaultT = TypeVar("DefaultT")
 
 
-class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, AsyncItemAccess):
+class AsyncKeys(AsyncCaching, AsyncModifying, AsyncCounters, AsyncExpiry, AsyncItemAccess):
     """Reads and writes the keys of a keyspace or of a collection."""
 
     def __repr__(self) -> str:
@@ -269,7 +269,8 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
                 timeout.
 
         Returns:
-            The tombstone's context and timestamp, and the nodes that acknowledged it.
+            The tombstone's context and timestamp, and the nodes that acknowledged it. This does
+            not say whether the key existed, so testing its truth issues a RuntimeWarning.
 
         Raises:
             Uncertain: The delete may have been applied. The error's `resolve` completes it.
@@ -286,6 +287,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
         await self._connection.finish(operation, timeout, self._session)
         return self._connection.write_result(self._session, operation)
 
+    @explain_missing("merge")
     async def update(
         self,
         key: Key,
@@ -303,7 +305,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
         The client reads, and writes the changed value with the read's context. In any keyspace,
         that version stays a sibling of concurrent ones until it is merged, deleted, replaced or
         expired. The client then merges the siblings that it finds. Others can arrive later, so
-        read the key with `get(key, merge=merge)`.
+        read the key with `get(key, merge=merge)`. This is not atomic, as `modify` is.
 
         Args:
             key: The key, as str or bytes.

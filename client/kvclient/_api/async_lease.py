@@ -38,7 +38,7 @@ from typing import Self
 
 from kvclient._base import observers
 from kvclient._base.background import AsyncRepeater, async_guard_forks, async_sleep
-from kvclient._base.key_names import Name
+from kvclient._base.key_names import Name, describe
 from kvclient._calls import call_hook, conditions, validation
 from kvclient._calls.async_connection import AsyncConnection
 from kvclient._calls.async_emptied_keys import retire_if_empty
@@ -200,7 +200,11 @@ class AsyncLease:
             self._warn_not_released(str(failure))
 
     def _warn_not_released(self, reason: str) -> None:
-        log.warning("lock_not_released", extra={"lock": self._name, "reason": reason})
+        log.warning(
+            "lock_not_released: the lock %s in keyspace %s can stay taken for %g s: %s",
+            *(describe(self._name), self._keyspace, self._ttl_s, reason),
+            extra={"lock": self._name, "reason": reason},
+        )
 
     async def _call(self, kind: CallKind, step: Callable[[], Awaitable[None]]) -> None:
         if (hook := call_hook.async_installed) is None or not call_hook.applies():

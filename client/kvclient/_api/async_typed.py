@@ -17,8 +17,8 @@ from typing import Any, Never, overload
 
 from kvclient._api.async_keys import AsyncKeys
 from kvclient._api.mixins import AsyncTypedItemAccess
-from kvclient._base.advice import hide_catch_alls, wrong_put
-from kvclient._base.background import AsyncCompute
+from kvclient._base.advice import explain_missing, hide_catch_alls, wrong_put
+from kvclient._base.background import AsyncCompute, AsyncModifier
 from kvclient._base.sources import AsyncSource, async_collected, async_converted
 from kvclient._base.ttl import TTL
 from kvclient._calls.async_connection_base import LEAST_S
@@ -202,6 +202,43 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
             timeout=timeout,
         )
 
+    async def modify(
+        self,
+        key: Key,
+        change: AsyncModifier[T],
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
+    ) -> T | None:
+        """Change a decoded value atomically, as the keyspace's `modify` does.
+
+        The view of a model keeps the stored fields that its class lacks.
+
+        Args:
+            key: The key, as str or bytes. It must get no plain writes meanwhile.
+            change: Called with a freshly decoded value, which it may change in place, or with None
+                if the key is absent or holds a JSON null. Returns the new value, or
+                `kvclient.DELETE` to delete the key. It can be called several times.
+            ttl: A new TTL, as for `put`. Without it, the key keeps its expiry, and a new key gets
+                the keyspace's default TTL.
+            keep_ttl: Apply `ttl` only if the key is absent.
+            timeout: Seconds for the whole call. A client's calls on one key take turns, and by
+                default each has the client's timeout, counted from its turn.
+
+        Returns:
+            The new value as a `get` would decode it, or None if the key is now absent.
+
+        Raises:
+            DecodeError: The stored value is not in the view's format. Nothing was written.
+            TypeError: `change` returned None for a value, or one that the format cannot represent.
+            KVError: As for the keyspace's `modify`.
+        """
+        return await self._raw._modify(  # noqa: SLF001 -- its own view
+            self._format, key, change, ttl=ttl, keep_ttl=keep_ttl, timeout=timeout
+        )
+
+    @explain_missing("merge")
     async def update(
         self,
         key: Key,
@@ -216,7 +253,8 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
     ) -> T | None:
         """Change a value, and merge the result with concurrent changes so that none is lost.
 
-        Concurrent changes can also arrive later, so read the key with `get(key, merge=merge)`.
+        This is not atomic, as `modify` is. Concurrent changes can also arrive later, so read the
+        key with `get(key, merge=merge)`.
         The view of a model keeps the stored fields that its class lacks.
 
         Args:

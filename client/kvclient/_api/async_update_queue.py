@@ -1,9 +1,10 @@
 """Lets one client's simultaneous updates of a key run one after the other.
 
-Updates that overlap leave a sibling each, which all of them then read and merge, so their cost
-grows with the square of their number. The queue only saves that work: `update` is correct without
-it. It therefore needs no lock, and an update leaves a queue that has stopped moving, for example
-because nodes are down or because a `change` function is slow.
+Calls of `update` that overlap leave a sibling each, which all of them then read and merge. Of calls
+of `modify` that overlap, all but one start again. Both costs grow with the square of their number.
+The queue only saves that work: the calls are correct without it. It therefore needs no lock, and an
+update leaves a queue that has stopped moving, for example because nodes are down or because a
+`change` function is slow.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from dataclasses import dataclass
 from kvclient._base.background import AsyncSignal
 
 STALL_S = 0.5
-"""An update stops waiting if no update before it has ended for this many seconds."""
+"""An update stops waiting if no update before it has made progress for this many seconds."""
 
 
 @dataclass(slots=True)
@@ -22,7 +23,7 @@ class _Queue:
     """The updates of one key, each of which waits for the end of the previous one."""
 
     last: AsyncSignal
-    ended: int = 0
+    progress: int = 0
 
 
 _queues: dict[Hashable, _Queue] = {}
@@ -38,16 +39,20 @@ class AsyncUpdateTurn:
 
     async def wait(self, most_s: float) -> None:
         """Wait until the previous update has ended, the queue stalls, or `most_s` have passed."""
-        ended = None
-        while self._previous is not self._end and most_s > 0 and ended != self._queue.ended:
-            ended = self._queue.ended
+        seen = None
+        while self._previous is not self._end and most_s > 0 and seen != self._queue.progress:
+            seen = self._queue.progress
             if await self._previous.wait(min(most_s, STALL_S)):
                 return
             most_s -= STALL_S
 
+    def note_progress(self) -> None:
+        """Keep the later updates waiting, because this one has lost a race but is not stuck."""
+        self._queue.progress += 1
+
     def close(self) -> None:
         """Let the next update begin."""
-        self._queue.ended += 1
+        self.note_progress()
         if self._queue.last is self._end:
             _queues.pop(self._name, None)
         self._end.set()

@@ -14,6 +14,7 @@ from typing import Any
 from kvclient._api.cache_miss import range_marker
 from kvclient._api.claims import Claims
 from kvclient._api.typed import TypedKeys
+from kvclient._base.advice import CollectionAdvice, warn_of_pattern
 from kvclient._calls import responses, validation
 from kvclient._calls.batches import RANGE_DELETE_KEYS
 from kvclient._calls.connection import Connection
@@ -26,7 +27,7 @@ from kvclient.results import Claimed
 from kvproto import kv_pb2 as pb
 
 
-class Collection(Claims):
+class Collection(CollectionAdvice, Claims):
     """A named set of keys in one partition, sorted by their bytes, that supports range scans.
 
     Get one from a keyspace's `collection` method. A scan returns a key that exists throughout the
@@ -273,6 +274,17 @@ class Collection(Claims):
             deleted += len(self.delete_many(keys, w=w, consistency=consistency, timeout=timeout))
         return deleted
 
+    def clear(self, *, timeout: float | None = None) -> None:
+        """Delete all entries, as `delete_range` does without bounds. This is not atomic.
+
+        Args:
+            timeout: Seconds for each page and for each batch. Defaults to the client's timeout.
+
+        Raises:
+            KVError: A request failed. Some entries may be gone; call it again to delete the rest.
+        """
+        self.delete_range(timeout=timeout)
+
     def claim(self, *, timeout: float | None = None) -> Claimed[bytes, bytes] | None:
         """Remove one of the first entries and return it. Each entry goes to at most one caller.
 
@@ -305,7 +317,7 @@ class Collection(Claims):
         consistency: str | None,
         reverse: bool = False,
     ) -> pb.ListRequest:
-        return validation.listing(
+        request = validation.listing(
             self._name,
             what,
             r,
@@ -315,15 +327,19 @@ class Collection(Claims):
             bounds=bounds,
             is_reverse=reverse,
         )
+        if bounds[1] is None:  # A keyspace's methods take a prefix where these take the start.
+            warn_of_pattern(request.start)
+        return request
 
 
-class TypedCollection(TypedKeys[T]):
+class TypedCollection(CollectionAdvice, TypedKeys[T]):
     """A typed view of a collection, from `as_text`, `as_json`, `as_model` or `as_codec`.
 
     Attributes:
         raw: The collection itself, for bytes and for calls such as `get_record`.
         count: The collection's `count` method.
         delete_range: The collection's `delete_range` method.
+        clear: The collection's `clear` method.
     """
 
     def __init__(self, raw: Collection, value_format: Format[T]) -> None:
@@ -331,6 +347,7 @@ class TypedCollection(TypedKeys[T]):
         self.raw = raw
         self.count = raw.count
         self.delete_range = raw.delete_range
+        self.clear = raw.clear
 
     def __iter__(self) -> Iterator[str]:
         return iter(self.keys())

@@ -11,12 +11,12 @@ from functools import partial
 from typing import Never, TypeVar, overload
 
 from kvclient._api.caching import Caching
-from kvclient._api.conditional import Conditional
 from kvclient._api.counters import Counters
 from kvclient._api.expiry import Expiry
 from kvclient._api.mixins import ItemAccess
+from kvclient._api.modification import Modifying
 from kvclient._api.update_queue import UpdateTurn
-from kvclient._base.advice import hide_catch_alls, wrong_put
+from kvclient._base.advice import explain_missing, hide_catch_alls, wrong_put
 from kvclient._base.sources import Source, chunks
 from kvclient._base.ttl import TTL
 from kvclient._calls import large_values, responses, validation
@@ -46,7 +46,7 @@ from kvproto.process.real_time import monotonic
 DefaultT = TypeVar("DefaultT")
 
 
-class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
+class Keys(Caching, Modifying, Counters, Expiry, ItemAccess):
     """Reads and writes the keys of a keyspace or of a collection."""
 
     def __repr__(self) -> str:
@@ -270,7 +270,8 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
                 timeout.
 
         Returns:
-            The tombstone's context and timestamp, and the nodes that acknowledged it.
+            The tombstone's context and timestamp, and the nodes that acknowledged it. This does
+            not say whether the key existed, so testing its truth issues a RuntimeWarning.
 
         Raises:
             Uncertain: The delete may have been applied. The error's `resolve` completes it.
@@ -287,6 +288,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
         self._connection.finish(operation, timeout, self._session)
         return self._connection.write_result(self._session, operation)
 
+    @explain_missing("merge")
     def update(
         self,
         key: Key,
@@ -304,7 +306,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
         The client reads, and writes the changed value with the read's context. In any keyspace,
         that version stays a sibling of concurrent ones until it is merged, deleted, replaced or
         expired. The client then merges the siblings that it finds. Others can arrive later, so
-        read the key with `get(key, merge=merge)`.
+        read the key with `get(key, merge=merge)`. This is not atomic, as `modify` is.
 
         Args:
             key: The key, as str or bytes.

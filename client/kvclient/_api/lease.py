@@ -40,7 +40,7 @@ from typing import Self
 
 from kvclient._base import observers
 from kvclient._base.background import Repeater, guard_forks, sleep
-from kvclient._base.key_names import Name
+from kvclient._base.key_names import Name, describe
 from kvclient._calls import call_hook, conditions, validation
 from kvclient._calls.call_hook import CallKind, LeaseCall
 from kvclient._calls.connection import Connection
@@ -202,7 +202,11 @@ class Lease:
             self._warn_not_released(str(failure))
 
     def _warn_not_released(self, reason: str) -> None:
-        log.warning("lock_not_released", extra={"lock": self._name, "reason": reason})
+        log.warning(
+            "lock_not_released: the lock %s in keyspace %s can stay taken for %g s: %s",
+            *(describe(self._name), self._keyspace, self._ttl_s, reason),
+            extra={"lock": self._name, "reason": reason},
+        )
 
     def _call(self, kind: CallKind, step: Callable[[], None]) -> None:
         if (hook := call_hook.installed) is None or not call_hook.applies():

@@ -1,4 +1,4 @@
-"""Errors that say what to write instead of a habit from dict, redis-py or boto3.
+"""Errors and warnings that say what to write instead of a habit from dict, redis-py or boto3.
 
 Nothing here adds to the API: `hasattr` is false for the names in the table, and type checkers see
 none of the special methods, so they still report each of these mistakes.
@@ -11,13 +11,18 @@ from collections.abc import Callable, Mapping
 from dataclasses import is_dataclass
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
+from kvclient._base.caller import warn_caller
+from kvclient._base.key_names import shown
+
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
 _INSTEAD = {
     "setex psetex put_item put_object": "put(key, value, ttl=seconds)",
     "setnx add setdefault": "put_if(key, value, absent=True), or get_or_set(key, compute)",
     "get_item get_object": "get(key)",
-    "remove unlink pop getdel delete_item delete_object": "delete(key), which returns no value",
+    "remove unlink delete_item delete_object": "delete(key), which returns no value",
+    "pop getdel": "get_latest(key), and then delete_if(key, version=...), which one caller wins",
+    "transaction update_item getset cas compare_and_set": "modify(key, function)",
     "mget batch_get_item": "get_many(keys)",
     "mset set_many batch_writer batch_write_item": "put_many({key: value})",
     "pipeline": "put_many(items), get_many(keys) or run_commands(commands)",
@@ -27,7 +32,7 @@ _INSTEAD = {
     "incrby decrby increment": "incr(key, by) or decr(key, by)",
     "scan scan_iter values query": "keys(prefix=...) or items(prefix=...)",
     "dbsize size": "count()",
-    "clear flushdb flushall": "delete_many(keys), or drop_keyspace(name)",
+    "clear flushdb flushall": "delete_many(keys), with keys() for all of them",
     "select Table": "keyspace(name)",
     "create_table": "create_keyspace(name, exist_ok=True)",
     "hset hget hgetall hdel hmget hmset hincrby": "hash(key), as in hash(key).put(field, value)",
@@ -58,6 +63,28 @@ def refusal(message: str) -> Callable[..., NoReturn]:
         raise TypeError(message)
 
     return refuse
+
+
+def warn_of_pattern(prefix: bytes) -> None:
+    """Warn if the prefix or the start of a scan ends like a pattern of Redis."""
+    if prefix.endswith(b"*"):
+        literal = prefix.rstrip(b"*")
+        advice = f"pass prefix={shown(literal)}" if literal else "leave it out to match every key"
+        warn_caller(f"scans take no patterns, so the * of {shown(prefix)} is literal: {advice}")
+
+
+def explain_missing(name: str) -> Callable[[FunctionT], FunctionT]:
+    """Let a method receive None if a required keyword argument is missing, so that it can explain.
+
+    Type checkers, help() and the manual still show the argument as required.
+    """
+
+    def decorate(function: FunctionT) -> FunctionT:
+        vars(function)["__signature__"] = inspect.signature(function)
+        function.__kwdefaults__ = {**(function.__kwdefaults__ or {}), name: None}
+        return function
+
+    return decorate
 
 
 def hide_catch_alls(function: FunctionT) -> FunctionT:
@@ -123,6 +150,16 @@ class Advice:
             return object.__getattribute__(self, name)
 
 
+class CollectionAdvice:
+    """Warns of testing the truth of a collection or its view."""
+
+    if not TYPE_CHECKING:
+
+        def __bool__(self) -> bool:
+            warn_caller("a collection is true even if it is empty: test its count()")
+            return True
+
+
 class LoopAdvice:
     """Empty sync counterpart of `AsyncLoopAdvice`."""
 
@@ -155,4 +192,5 @@ class AsyncHandleAdvice(AsyncLoopAdvice):
         __len__ = refusal("len() cannot be awaited: use `await x.length()`")
 
         def __bool__(self) -> bool:
+            warn_caller("this handle is true even if it is empty: use `await x.exists()`")
             return True

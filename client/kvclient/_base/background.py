@@ -24,6 +24,11 @@ T = TypeVar("T")
 
 Compute: TypeAlias = Callable[[], T]
 AsyncCompute: TypeAlias = Callable[[], Awaitable[T] | T]
+Modifier: TypeAlias = Callable[[T | None], T | type[Any] | None]
+"""The function of `modify`. The only class that it may return is `kvclient.DELETE`."""
+AsyncModifier: TypeAlias = Callable[
+    [T | None], Awaitable[T | type[Any] | None] | T | type[Any] | None
+]
 
 is_background: ContextVar[bool] = ContextVar("is_background", default=False)
 """Whether this thread or task is a repeater, whose calls the application has not asked for."""

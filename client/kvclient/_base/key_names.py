@@ -1,8 +1,10 @@
-"""Types for key names: plain bytes, or a collection and a key within it."""
+"""Key names: plain bytes, or a collection and a key within it."""
 
 from __future__ import annotations
 
 from typing import NamedTuple, TypeAlias
+
+_SHOWN_BYTES = 60
 
 
 class Entry(NamedTuple):
@@ -13,3 +15,16 @@ class Entry(NamedTuple):
 
 
 Name: TypeAlias = bytes | Entry
+
+
+def describe(name: Name) -> str:
+    """Return a key and its collection for a message."""
+    if isinstance(name, Entry):
+        return f"{shown(name.key)} in collection {shown(name.collection)}"
+    return shown(name)
+
+
+def shown(data: bytes) -> str:
+    """Return a key or value for a message: quoted, escaped and shortened."""
+    text = repr(data[:_SHOWN_BYTES]).removeprefix("b")
+    return text if len(data) <= _SHOWN_BYTES else f"{text}... ({len(data):,} bytes)"

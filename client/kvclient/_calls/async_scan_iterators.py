@@ -11,9 +11,10 @@ from __future__ import annotations
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable
 from copy import copy
-from typing import Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Generic, Self, TypeVar
 
 from kvclient._base.advice import AsyncLoopAdvice
+from kvclient._base.caller import warn_caller
 from kvclient._calls.read_ahead import ReadAhead
 from kvclient._calls.scan_position import ScanPosition
 from kvclient.errors import MultipleValues
@@ -64,6 +65,12 @@ class AsyncListing(AsyncLoopAdvice, AsyncIterator[RowT], Generic[RowT]):
         self._convert = convert
         self._pass = _Pass()
         self._is_iterator = False
+
+    if not TYPE_CHECKING:
+
+        def __bool__(self) -> bool:
+            warn_caller("a listing is true even if it is empty: use count(), or read a row")
+            return True
 
     @property
     def cursor(self) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from datetime import timedelta
 
-from kvclient._base.key_names import Entry, Name
+from kvclient._base.key_names import Name, describe, shown
 from kvclient._base.ttl import TTL, ExpiresAt, ttl_seconds
 from kvclient._calls import validation
 from kvclient._calls.responses import require_answer
@@ -31,8 +31,6 @@ from kvproto.formats.reasons import Reason
 from kvproto.formats.reserved import MANIFEST_MARK
 
 _VERSION_MAX = (1 << 64) - 1
-_SHOWN_BYTES = 60
-"""The number of bytes of a key or value that an error message shows."""
 
 
 def request_for(
@@ -190,20 +188,9 @@ def number_of(operation: ConditionalOperation) -> int:
     verdict, _, stored, _ = _result_of(operation)
     if verdict is Verdict.WON and stored is not None:
         return int(stored)
-    name = operation.key
-    if isinstance(name, Entry):
-        key = f"{_shown(name.key)} in collection {_shown(name.collection)}"
-    else:
-        key = _shown(name)
     # A failure that is answered from its receipt has no value.
-    found = "" if stored is None else f": it is {_shown(_unescaped(stored))}"
+    found = "" if stored is None else f": it is {shown(_unescaped(stored))}"
     raise InvalidRequest(
-        f"cannot take a number from {key}, because the key's value is not an integer, or has "
-        f"reached the limit of {NUMBER_MAX:,}{found}"
+        f"cannot take a number from {describe(operation.key)}, because the key's value is not an "
+        f"integer, or has reached the limit of {NUMBER_MAX:,}{found}"
     )
-
-
-def _shown(data: bytes) -> str:
-    """Return a key or value for an error message: quoted, escaped and shortened."""
-    text = repr(data[:_SHOWN_BYTES]).removeprefix("b")
-    return text if len(data) <= _SHOWN_BYTES else f"{text}... ({len(data):,} bytes)"

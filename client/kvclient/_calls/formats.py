@@ -16,7 +16,7 @@ from typing import Any, Generic, NoReturn, TypeAlias, TypeVar, cast
 
 from kvclient._base.caller import warn_caller
 from kvclient._base.ttl import TTL
-from kvclient._calls.update_loop import DELETE, Change, Merge
+from kvclient._calls.update_loop import DELETE, Change, Merge, require_merge
 from kvclient._calls.validation import (
     Items,
     Key,
@@ -89,7 +89,7 @@ class Format(Generic[T]):
     def encode(self, value: T, dump: Callable[[T], bytes] | None = None) -> bytes:
         """Return a value as it is stored, or raise TypeError or InvalidRequest."""
         if value is DELETE:
-            raise TypeError("kvclient.DELETE is only for the `change` of an update: call delete()")
+            raise TypeError("kvclient.DELETE is only a result for modify and update: call delete()")
         try:
             return (dump or self.dump)(value)
         except (ValueError, RecursionError) as error:
@@ -108,12 +108,13 @@ class Format(Generic[T]):
         """Wrap an `update` callback so that it takes and returns bytes, or None for no value."""
 
         def change_bytes(stored: bytes | None) -> bytes | None:
-            values, encode = self._decode_for_rewrite(key, [] if stored is None else [stored])
+            values, encode = self.decode_for_rewrite(key, [] if stored is None else [stored])
             changed = change(values[0] if values else None)
             if changed is None and stored is not None and self._has_changed(values[0], stored):
                 warn_caller(
                     "update deletes the key, because its function changed the value but returned "
-                    "None: return the value to store it, or kvclient.DELETE to delete the key"
+                    "None: return the value to store it, or kvclient.DELETE to delete the key",
+                    may_raise=True,
                 )
             return None if changed is None or changed is DELETE else encode(cast("T", changed))
 
@@ -121,15 +122,15 @@ class Format(Generic[T]):
 
     def encode_merge(self, key: Key, merge: Callable[[Sequence[T]], T]) -> Merge:
         """Wrap a `merge` callback so that it takes and returns encoded bytes."""
-        require_callable("merge", merge)
+        require_merge(merge)
 
         def merge_bytes(siblings: Sequence[bytes]) -> bytes:
-            values, encode = self._decode_for_rewrite(key, siblings)
+            values, encode = self.decode_for_rewrite(key, siblings)
             return encode(merge(values))
 
         return merge_bytes
 
-    def _decode_for_rewrite(
+    def decode_for_rewrite(
         self, key: Key, stored: Sequence[bytes]
     ) -> tuple[list[T], Callable[[T], bytes]]:
         """Return decoded values, and the function that encodes the value which replaces them."""

@@ -11,7 +11,6 @@ import codecs
 import dataclasses
 import itertools
 import json
-import logging
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -196,10 +195,7 @@ def _warn_of_loss(model: str, lost: Sequence[Original]) -> None:
         "because a nested object without a unique `id` was replaced by one that differs: declare "
         "these fields, give its class a field `id`, or change it in place unless it is frozen"
     )
-    try:
-        warn_caller(text)
-    except RuntimeWarning:  # The replacement may be intended, so `-W error` must not prevent it.
-        logging.getLogger("kvclient").warning(text)
+    warn_caller(text)
 
 
 def _text(plain: Any) -> bytes:

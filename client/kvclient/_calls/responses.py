@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 from copy import copy
+from dataclasses import astuple
 
+from kvclient._base.caller import warn_caller
+from kvclient._routing import kinds
 from kvclient._routing.operation import Operation
 from kvclient._routing.router import Topology
 from kvclient._transport import codec
 from kvclient.bounds import Bounds
 from kvclient.errors import MultipleValues
 from kvclient.results import Record, WriteResult
+
+_NO_COUNT = (
+    "the result of delete() does not say whether the key existed, and is always true: use "
+    "delete_if(key, present=True), which raises ConditionFailed for all callers but one"
+)
 
 
 def require_answer(operation: Operation) -> None:
@@ -62,10 +70,31 @@ class AckNames(dict[bytes, tuple[str, ...]]):
         return ids
 
 
+class _DeleteResult(WriteResult):
+    """A WriteResult that warns if it is taken for the number of deleted keys, as in redis-py."""
+
+    __slots__ = ()
+    __hash__ = WriteResult.__hash__
+
+    def __bool__(self) -> bool:
+        warn_caller(_NO_COUNT)
+        return True
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, int):
+            warn_caller(_NO_COUNT)
+        return isinstance(other, WriteResult) and astuple(self) == astuple(other)
+
+    def __repr__(self) -> str:
+        return repr(WriteResult(*astuple(self)))
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return WriteResult, astuple(self)
+
+
 def write_of(operation: Operation, names: AckNames) -> WriteResult:
     """Return the result of a put or delete, or raise its error."""
     if operation.error is not None:
         require_answer(operation)
-    return WriteResult(
-        operation.seen, names[operation.detail], operation.timestamp, operation.is_weak
-    )
+    kind = _DeleteResult if operation.kind is kinds.DELETE else WriteResult
+    return kind(operation.seen, names[operation.detail], operation.timestamp, operation.is_weak)

@@ -52,7 +52,7 @@ from kvproto.policy.visible_siblings import facts_of_message, visible_siblings
 
 
 class DELETE:
-    """The function of an `update` returns `kvclient.DELETE` itself to delete the key."""
+    """The function of `modify` or `update` returns `kvclient.DELETE` itself to delete the key."""
 
 
 Change: TypeAlias = Callable[[bytes | None], Value | type[DELETE] | None]
@@ -107,6 +107,16 @@ def merged_value(read: Operation, merge: Merge) -> bytes | None:
     return validation.value_bytes(merge(live)) if len(live) > 1 else next(iter(live), None)
 
 
+def require_merge(merge: object) -> None:
+    """Raise TypeError unless the `merge` of an update is a function."""
+    if merge is None:
+        raise TypeError(
+            "update() is not atomic, so it needs merge= to combine concurrent changes: "
+            "use modify(key, change) to change a value atomically"
+        )
+    validation.require_callable("merge", merge)
+
+
 def require_merged(read: Operation) -> None:
     """Raise MultipleValues if a finished get found changes of `update` that nobody has merged."""
     if read.detail is not None and any(is_mergeable(one.write_id) for one in read.detail.siblings):
@@ -142,7 +152,7 @@ def updated(
 ) -> Steps[bytes | None]:
     """Yield the reads and writes of an update, and return the key's final value."""
     validation.require_callable("change", change)
-    validation.require_callable("merge", merge)
+    require_merge(merge)
     name = validation.full_name(key, collection=collection)
     is_read_optional = type(r) is int and r == 0
     quorum = 0 if is_read_optional else validation.quorum("r", r)

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import repeat
 from typing import Any, TypeAlias, cast
 
-from kvclient._base.advice import wrong_key, wrong_value
+from kvclient._base.advice import warn_of_pattern, wrong_key, wrong_value
 from kvclient._base.key_names import Entry, Name
 from kvclient._base.tracing import trace_request
 from kvclient._base.ttl import NO_EXPIRY, TTL, ExpiresAt, Lifetime, ttl_seconds
@@ -178,6 +178,7 @@ def listing(
         consistency=consistency_level(consistency, r),
         bare=True,
     )
+    warn_of_pattern(request.prefix)
     trace_request(request)
     return request
 

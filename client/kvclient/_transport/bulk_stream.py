@@ -128,9 +128,11 @@ class BulkStream:
                     # main stream from here would make their outcome uncertain.
                     self._on_end = lambda _: None
             # The main stream ends too, and reports the failure to the affected operations.
-            log.debug("bulk_ended", extra={"node": self._connection.node, "why": str(error)})
+            fields = {"node": self._connection.node, "why": str(error)}
+            log.debug("bulk_ended: node %(node)s: %(why)s", fields, extra=fields)
         except Exception:
-            log.exception("bulk_failed", extra={"node": self._connection.node})
+            fields = {"node": self._connection.node}
+            log.exception("bulk_failed: the stream to node %(node)s failed", fields, extra=fields)
         finally:
             self._on_end(self._is_refused)
 

@@ -20,6 +20,7 @@ from random import Random
 from typing import Any, TypeVar
 
 from kvclient._base.clock import slept_s
+from kvclient._base.key_names import describe
 from kvclient._routing.engine import Engine
 from kvclient._routing.failover import Failover
 from kvclient._routing.operation import NodeConnection, Operation
@@ -255,16 +256,16 @@ class ClusterConnection:
         try:
             topology = topology_of(as_reached(message, self.seeds))
         except ValueError as error:
-            log.warning("topology_refused", extra={"epoch": message.epoch, "reason": str(error)})
+            _warn_of_refusal(message.epoch, str(error))
             return
         if topology.cluster_id != self.topology.cluster_id:
-            log.warning(
-                "topology_refused", extra={"reason": "the topology belongs to another cluster"}
-            )
+            _warn_of_refusal(message.epoch, "it belongs to another cluster")
             return
         if _is_rollback(self.topology, topology):
             log.warning(
-                "cluster_rolled_back: the nodes have returned to an earlier state",
+                "cluster_rolled_back: the nodes have returned from epoch %d to epoch %d",
+                self.epoch,
+                topology.epoch,
                 extra={"epoch": topology.epoch, "former_epoch": self.epoch},
             )
             self.engine.router.rollbacks += 1
@@ -444,7 +445,12 @@ class ClusterConnection:
     def _on_loss(self, operation: Operation) -> None:
         if self._loop.time() >= self._next_loss_warning_at:
             self._next_loss_warning_at = self._loop.time() + LOSSES_S
-            log.warning("seen_writes_are_gone", extra={"keyspace": operation.keyspace})
+            log.warning(
+                "seen_writes_are_gone: keyspace %s has lost a version of %s that a session saw",
+                operation.keyspace,
+                describe(operation.key),
+                extra={"keyspace": operation.keyspace},
+            )
 
     async def ping(self, timeout_s: float) -> bool:
         """Return True once any member or seed has sent its topology, or raise KVError."""
@@ -551,6 +557,11 @@ class ClusterConnection:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
+
+
+def _warn_of_refusal(epoch: int, reason: str) -> None:
+    fields = {"epoch": epoch, "reason": reason}
+    log.warning("topology_refused: epoch %(epoch)d is ignored: %(reason)s", fields, extra=fields)
 
 
 def _is_rollback(old: Topology, new: Topology) -> bool:

@@ -284,7 +284,8 @@ class NodeStream:
                     progress.record(frame)
                     stream.write_nowait(frame)
         except Exception:
-            log.exception("writer_failed", extra={"node": connection.node})
+            node = connection.node
+            log.exception("writer_failed: cannot send to node %s", node, extra={"node": node})
             stream.cancel()
 
     def _hello(self, *, epoch: int, is_bulk: bool = False) -> bytes:

@@ -37,14 +37,12 @@ _WILDCARD = re.compile(rb"[*?\[]")
 
 
 def explain_wildcard(prefix: bytes) -> bool:
-    """If a prefix that matched nothing contains wildcards, tell the user that prefixes are literal.
-    Return whether it does.
-    """
+    """If a prefix contains wildcards, say that prefixes are literal. Return whether it does."""
     if (wildcard := _WILDCARD.search(prefix)) is None:
         return False
     literal = prefix[: wildcard.start()]
     advice = f"use the prefix {_quoted(literal)}" if literal else "leave it out to match everything"
-    _note(f"{_quoted(prefix)} is a literal prefix, not a pattern, and matches nothing: {advice}")
+    _note(f"{_quoted(prefix)} is a literal prefix, not a pattern: {advice}")
     return True
 
 

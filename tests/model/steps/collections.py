@@ -107,6 +107,8 @@ class DeleteRange(RangeStep):
     def run(self, world):
         def call(db, timeout):
             try:
+                if self.bounds == {"start": None, "end": None, "prefix": b""}:
+                    return db.clear(timeout=timeout)
                 return db.delete_range(**self.bounds, timeout=timeout)
             except (kvclient.Unavailable, kvclient.Timeout, kvclient.Overloaded) as error:
                 # The error is about one page. The keys of the earlier pages stay deleted.

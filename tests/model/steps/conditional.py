@@ -168,6 +168,46 @@ class DeleteIf(KeyStep):
         _write_if(world, self, None, None)
 
 
+@step(per_round=8, is_interleaved=True)
+class Modify(KeyStep):
+    """Calls `modify`, whose function records the value that it receives."""
+
+    tag: int = 0
+    ttl: float = 3_600
+    deletes: bool = False
+
+    @classmethod
+    def draw(cls, rng, layout):
+        fields = _draw_key(rng, layout, values.CONDITIONAL_KEYS)
+        ttl = values.draw_ttl(rng) or cls.ttl
+        return cls(**fields, tag=values.draw_tag(rng), ttl=ttl, deletes=rng.random() < 0.2)
+
+    def run(self, world):
+        model, place, key, given = world.model, self.place, self.key_bytes, []
+        if not begin_conditional(world, place, [key]):
+            return
+        value = None if self.deletes else values.value_bytes(self.tag, 12)
+
+        def change(old):
+            given.append(old)
+            return kvclient.DELETE if value is None else value
+
+        def call(db, timeout):
+            if db.modify(key, change, ttl=self.ttl, timeout=timeout) != value:
+                raise Failure("wrong result", f"modify of {place.name_of(key)}")
+
+        def rule(_, attempt):
+            if given[-1] is None and value is None:
+                return conditional.check_latest(model, place, key, MISSING, attempt)
+            found = Condition("absent" if given[-1] is None else "version", given[-1])
+            written = model.versions_of(
+                self.keyspace, value, self.ttl, attempt._replace(session=None)
+            )
+            return conditional.write_if(model, place, key, found, written, None, attempt)
+
+        _write(world, self, call, rule)
+
+
 @step(per_round=6, is_interleaved=True)
 class GetLatest(KeyStep):
     """Calls `get_latest`. It is not marked as a read, because it may store the key again."""

@@ -177,7 +177,8 @@ def test_the_value_is_computed_and_stored_without_a_majority(nodes, cache, fault
     nodes.faults.extend(faults)
     assert cache.get_or_set("k", lambda: b"v") == cache.get("k") == b"v"
     (record,) = caplog.records
-    assert record.message == f"get_or_set_degraded: {record.step} failed: {record.reason}"
+    assert record.message.startswith(f"get_or_set_degraded: {record.step} failed for 'k' in")
+    assert record.message.endswith(record.reason)
 
 
 def test_an_invalid_lease_is_named_in_the_error(cache):

@@ -182,7 +182,8 @@ def test_uncertain_release_is_resolved(nodes, lock, faults):
 def test_failed_release_is_an_error_only_if_the_lease_had_run_out(nodes, lock, caplog):
     with lock(ttl=1):
         nodes.faults.append(REFUSE)
-    assert caplog.messages == ["lock_not_released"]
+    (message,) = caplog.messages
+    assert message.startswith("lock_not_released") and "'door' in keyspace default" in message
     with pytest.raises(LockLost, match="not be renewed in time"), lock(ttl=1):
         nodes.now += 2
         nodes.faults.append(REFUSE)
@@ -286,7 +287,7 @@ def test_repeated_cancellation_frees_the_lock_before_the_client_disconnects(
         assert await at_disconnect.get() is None
 
     asyncio.run(asyncio.wait_for(run(), 60))
-    assert "lock_not_released" not in caplog.messages
+    assert "lock_not_released" not in caplog.text
 
 
 def test_close_disconnects_when_a_cleanup_outlasts_the_limit():
@@ -309,7 +310,8 @@ def test_failed_cleanup_after_an_interruption_is_logged(nodes, lock, caplog):
     nodes.faults += [KeyboardInterrupt(), REFUSE, REFUSE]
     with pytest.raises(KeyboardInterrupt):
         lock().acquire()
-    assert caplog.messages == ["lock_not_released"]
+    (message,) = caplog.messages
+    assert message.startswith("lock_not_released") and "'door' in keyspace default" in message
 
 
 @pytest.mark.slow

@@ -213,7 +213,7 @@ def test_a_merge_warns_of_a_changed_copy_but_not_of_choosing_a_sibling():
     assert warnings_of(merge("k", lambda _: {"a": Address("Oslo")}), siblings)
 
 
-def test_an_update_succeeds_and_logs_its_loss_where_warnings_are_errors(caplog):
-    with warnings.catch_warnings(action="error"):
+def test_an_update_succeeds_and_shows_its_loss_where_warnings_are_errors():
+    with warnings.catch_warnings(action="error", record=True) as shown:
         assert update(list[Address], [HOME], lambda _: [Address("Rome")]) == [{"city": "Rome"}]
-    assert "door_code" in caplog.text
+    assert "door_code" in str(shown[0].message)

@@ -1,0 +1,226 @@
+"""The compare-and-set loop of `modify`: read the value, change it, and write it if it is unchanged.
+
+Invariants:
+- The change is applied at most once. A new attempt begins only after a ConditionFailed, and an
+  uncertain write is resolved instead of repeated.
+- The application's function runs outside every `try`, so its errors reach the caller unchanged.
+"""
+
+# ruff: noqa: ASYNC109 -- every call takes a timeout, by design
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Hashable
+from contextlib import closing
+from dataclasses import dataclass
+from functools import partial
+from random import SystemRandom
+from typing import Any, Generic, TypeAlias, cast
+
+from kvclient._api.async_conditional import AsyncConditional
+from kvclient._api.async_update_queue import AsyncUpdateTurn
+from kvclient._base.background import AsyncModifier, async_result_of, async_sleep
+from kvclient._base.key_names import Name, describe
+from kvclient._base.ttl import TTL
+from kvclient._calls import conditions, validation
+from kvclient._calls.async_connection_base import LEAST_S
+from kvclient._calls.formats import BYTES, Format, T
+from kvclient._calls.update_loop import DELETE
+from kvclient._calls.validation import Key
+from kvclient.errors import ConditionFailed, Timeout, Uncertain, unrepeatable
+from kvproto.formats.reasons import Reason
+from kvproto.process.real_time import monotonic
+
+_FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 0.005, 0.25
+"""The limits of the random pause between attempts, which doubles each time."""
+_RESERVE = 0.25
+"""No attempt begins in this last share of the timeout, because it would often end as Uncertain."""
+
+_random = SystemRandom()  # It has no state, so forked workers do not back off in step.
+
+_Write: TypeAlias = Callable[[float], Awaitable[int]]
+"""A conditional write or its `resolve`, which takes the timeout."""
+_State: TypeAlias = tuple[bytes | None, int]
+"""A key's stored value and its version, or None and 0 if it is absent."""
+
+
+class AsyncModifying(AsyncConditional):
+    """Adds `modify` to keyspaces and collections."""
+
+    async def modify(
+        self,
+        key: Key,
+        change: AsyncModifier[bytes],
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
+    ) -> bytes | None:
+        """Change a value atomically: read it, call a function, and write the result.
+
+        If another client has changed the key meanwhile, the call starts again with the new value.
+        It resolves an uncertain write by itself, so the change is applied once.
+
+        Args:
+            key: The key, as str or bytes. It must get no plain writes meanwhile.
+            change: Called with the value, or with None if the key is absent. Returns the new value,
+                or `kvclient.DELETE` to delete the key. To change nothing, it returns its argument,
+                or raises an exception, which reaches the caller. It can be called several times,
+                and with asyncio it may return an awaitable.
+            ttl: A new TTL, as for `put`. Without it, the key keeps its expiry, and a new key gets
+                the keyspace's default TTL.
+            keep_ttl: Apply `ttl` only if the key is absent.
+            timeout: Seconds for the whole call. A client's calls on one key take turns, and by
+                default each has the client's timeout, counted from its turn.
+
+        Returns:
+            The new value, or None if the key is now absent.
+
+        Raises:
+            Timeout: The time ran out, as it can on a very busy key. Nothing was written.
+            Uncertain: The outcome of the write was still unknown when the time ran out. The error's
+                `resolve` continues the call.
+            TypeError: `change` returned None for a value, as if it had forgotten to return.
+            InvalidRequest: As for `put_if`.
+            KVError: Any other failure. Nothing was written.
+        """
+        return await self._modify(BYTES, key, change, ttl=ttl, keep_ttl=keep_ttl, timeout=timeout)
+
+    async def _modify(
+        self,
+        value_format: Format[T],
+        key: Key,
+        change: AsyncModifier[T],
+        *,
+        ttl: TTL,
+        keep_ttl: bool,
+        timeout: float | None,
+    ) -> T | None:
+        """Run `modify` for values in a format. The typed views call this too."""
+        validation.require_callable("change", change)
+        validation.ttl_milliseconds(ttl)
+        modification = _Modification(
+            keys=self,
+            key=key,
+            name=(name := self._full_name(key)),
+            value_format=value_format,
+            change=change,
+            ttl=ttl,
+            keep_ttl=conditions.flag("keep_ttl", keep_ttl) or ttl is None,
+            default_s=self._connection.timeout_s,
+            queue=(id(self._connection), self._name, name),
+        )
+        return await modification.run(timeout)
+
+
+@dataclass(kw_only=True)
+class _Modification(Generic[T]):
+    """One call of `modify`, with its validated arguments."""
+
+    keys: AsyncConditional
+    key: Key
+    name: Name
+    value_format: Format[T]
+    change: Callable[[T | None], Any]
+    ttl: TTL
+    keep_ttl: bool
+    default_s: float
+    queue: Hashable
+    """Identifies the connection and the key."""
+
+    async def run(
+        self, timeout: float | None, pending: tuple[bytes | None, _Write] | None = None
+    ) -> T | None:
+        """Return the new value. `pending` is an uncertain write to begin with, and its value."""
+        timeout_s = validation.timeout_seconds(timeout, self.default_s)
+        until, reserve_s = monotonic() + timeout_s, _RESERVE * timeout_s
+        if pending is not None and await self._complete(*pending, until) is None:
+            return self.value_format.decode_found(self.key, pending[0], None)
+        with closing(AsyncUpdateTurn(self.queue)) as turn:
+            await turn.wait(math.inf if timeout is None else until - reserve_s - monotonic())
+            if timeout is None:
+                until = monotonic() + timeout_s
+            stored = await self._attempts(turn, until - reserve_s, until)
+        return self.value_format.decode_found(self.key, stored, None)
+
+    async def _attempts(self, turn: AsyncUpdateTurn, last_at: float, until: float) -> bytes | None:
+        """Make attempts until one succeeds or `last_at` has passed, and return what it stored."""
+        known: _State | None = None
+        backoff_s, conflicts = _FIRST_BACKOFF_S, 0
+        while monotonic() < last_at:
+            old, version = known or await self._read(until)
+            new = await self._changed(old)
+            if new == old and (new is None or self.keep_ttl):
+                return new
+            if monotonic() >= until:
+                break
+            if (failure := await self._complete(new, self._write(new, version), until)) is None:
+                return new
+            conflicts += 1
+            turn.note_progress()
+            # A failure carries the key's state. Trying once more without a read is faster than
+            # the winner's next call, which would otherwise keep winning.
+            if known is None and (failure.value is not None or not failure.version):
+                known = failure.value, failure.version
+                continue
+            await async_sleep(max(0, min(_random.uniform(0, backoff_s), last_at - monotonic())))
+            known, backoff_s = None, min(2 * backoff_s, _LONGEST_BACKOFF_S)
+        raise Timeout(
+            f"{describe(self.name)} was not modified in time ({conflicts:,} attempts lost to other "
+            "writers): try again, pass a longer timeout, or spread the changes over several keys",
+            outcome="not applied",
+        )
+
+    async def _read(self, until: float) -> _State:
+        latest = await self.keys.get_latest(self.key, timeout=_left_s(until))
+        return (None, 0) if latest is None else (latest.value, latest.version)
+
+    async def _changed(self, stored: bytes | None) -> bytes | None:
+        """Call the application's function. Return the value to store, or None to have none."""
+        found = [] if stored is None else [stored]
+        values, encode = self.value_format.decode_for_rewrite(self.key, found)
+        old = values[0] if values else None
+        new = await async_result_of(partial(self.change, old))
+        if new is None and old is not None:
+            raise TypeError(
+                "the function of modify() returned None: return the new value, even if it was "
+                "changed in place, or kvclient.DELETE to delete the key"
+            )
+        return stored if new is None else None if new is DELETE else encode(new)
+
+    def _write(self, value: bytes | None, version: int) -> _Write:
+        if value is None:
+            return lambda timeout: self.keys.delete_if(self.key, version=version, timeout=timeout)
+        return lambda timeout: self.keys.put_if(
+            self.key,
+            value,
+            absent=not version,
+            version=version or None,
+            ttl=self.ttl,
+            keep_ttl=self.keep_ttl,
+            timeout=timeout,
+        )
+
+    async def _complete(
+        self, value: bytes | None, write: _Write, until: float
+    ) -> ConditionFailed | None:
+        """Run a write until its outcome is known. Return its failure, or None if it was applied."""
+        backoff_s = 0.0
+        while True:
+            try:
+                await write(_left_s(until))
+            except ConditionFailed as failure:
+                return failure
+            except Uncertain as error:
+                write = cast("_Write", error.resolver)
+                if error.reason is Reason.RECEIPT_LOST or monotonic() + backoff_s >= until:
+                    unrepeatable(error).resolver = partial(self.run, pending=(value, write))
+                    raise
+            else:
+                return None
+            await async_sleep(backoff_s)
+            backoff_s = min(2 * backoff_s + _FIRST_BACKOFF_S, _LONGEST_BACKOFF_S)
+
+
+def _left_s(until: float) -> float:
+    return max(LEAST_S, until - monotonic())
