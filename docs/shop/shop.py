@@ -1,6 +1,7 @@
 """A small web shop on kvnode. KVNODE_URL names the cluster."""
 
 import secrets
+from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -9,7 +10,7 @@ from decimal import Decimal
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import Cookie, Depends, FastAPI, HTTPException, Response
+from fastapi import Cookie, Depends, FastAPI, HTTPException, Query, Response
 
 import kvclient
 
@@ -23,13 +24,14 @@ class Order:
     id: UUID
     placed: datetime
     postcode: str
+    additions: dict[str, int]
     items: dict[str, int]
     total: Decimal
 
 
 db = kvclient.AsyncClient()
 sessions, prices = db.keyspace("sessions").as_text(), db.keyspace("cache").as_model(Decimal)
-carts, orders, indexes = db.as_json(), db.as_model(Order), db.as_text()
+carts, orders, indexes = db.as_model(int), db.as_model(Order), db.as_text()
 
 
 @asynccontextmanager
@@ -64,17 +66,38 @@ async def logged_in(session: Annotated[str, Cookie(max_length=64)] = "") -> str:
 Customer = Annotated[str, Depends(logged_in)]
 
 
+async def additions_of(customer: str) -> dict[str, int]:
+    """Return the fields of a cart. Each is named by an addition's id and its item."""
+    return {field: count async for field, count in carts.hash(f"cart:{customer}").items()}
+
+
+def items_of(additions: dict[str, int]) -> dict[str, int]:
+    """Return the total count of each item."""
+    items: Counter[str] = Counter()
+    for field, count in additions.items():
+        items[field.partition(":")[2]] += count
+    return dict(items)
+
+
 @app.get("/cart")
 async def read_cart(customer: Customer) -> dict[str, int]:
-    """Return the items in the cart, with the changes of all browser tabs."""
-    return {item: count async for item, count in carts.hash(f"cart:{customer}").items()}
+    """Return the items in the cart, with the additions of all browser tabs."""
+    return items_of(await additions_of(customer))
 
 
-@app.put("/cart/{item}")
-async def change_cart(customer: Customer, item: str, count: int) -> None:
-    """Set the count of one item, or remove the item."""
-    cart = carts.hash(f"cart:{customer}")
-    await (cart.put(item, count) if count > 0 else cart.discard(item))
+@app.put("/cart/{item}/{addition_id}")
+async def add_to_cart(
+    customer: Customer, item: str, addition_id: UUID, count: Annotated[int, Query(gt=0)]
+) -> None:
+    """Add some of an item. The browser chooses the id, so a repeated request adds them once."""
+    await carts.hash(f"cart:{customer}").put(f"{addition_id}:{item}", count)
+
+
+@app.delete("/cart/{item}")
+async def remove_from_cart(customer: Customer, item: str) -> None:
+    """Remove all of an item."""
+    fields = [each for each in await additions_of(customer) if each.partition(":")[2] == item]
+    await carts.hash(f"cart:{customer}").discard(*fields)
 
 
 async def price_of(item: str) -> Decimal:
@@ -83,27 +106,32 @@ async def price_of(item: str) -> Decimal:
 
 
 @app.put("/orders/{order_id}")
-async def check_out(customer: Customer, order_id: UUID, postcode: str) -> Order:
+async def check_out(customer: Customer, order_id: UUID, postcode: str) -> Order | None:
     """Order the cart. Repeating the request finishes an attempt that has failed halfway."""
-    async with db.lock(f"checkout:{customer}", ttl=10):  # or two tabs could order the same cart
-        return await place_order(customer, order_id, postcode)
 
-
-async def place_order(customer: str, order_id: UUID, postcode: str) -> Order:
-    """Store the order, index it, and take its items out of the cart."""
-    key = f"order:{customer}:{order_id}"
-    if latest := await orders.get_latest(key):
-        order = latest.value
-    elif items := await read_cart(customer):
+    async def next_order(last: Order | None) -> Order | None:
+        if last:
+            await complete(customer, last)  # its own request may have crashed, or be running
+        if await orders.get(f"order:{customer}:{order_id}"):
+            return last
+        additions = await additions_of(customer)
+        if not (items := items_of(additions)):
+            raise HTTPException(409, "the cart is empty")
         total = sum([count * await price_of(item) for item, count in items.items()], Decimal(0))
-        order = Order(order_id, datetime.now(UTC), postcode, items, total)
-        await orders.put_if(key, order, absent=True)
-    else:
-        raise HTTPException(409, "the cart is empty")
+        return Order(order_id, datetime.now(UTC), postcode, additions, items, total)
+
+    if last := await orders.modify(f"last-order:{customer}", next_order):
+        await complete(customer, last)
+    return await orders.get(f"order:{customer}:{order_id}")
+
+
+async def complete(customer: str, order: Order) -> None:
+    """Store an order, index it, and take its additions out of the cart. This is safe to repeat."""
+    key = f"order:{customer}:{order.id}"
+    await orders.put(key, order)
     for index in (f"customer:{customer}", f"postcode:{order.postcode}"):
-        await indexes.collection(index).put(f"{order.placed:%Y%m%d%H%M%S%f}:{order_id}", key)
-    await carts.hash(f"cart:{customer}").discard(*order.items)
-    return order
+        await indexes.collection(index).put(f"{order.placed:%Y%m%d%H%M%S%f}:{order.id}", key)
+    await carts.hash(f"cart:{customer}").discard(*order.additions)
 
 
 @app.get("/orders")

@@ -20,10 +20,16 @@ def send(shared_kvcluster):
         yield send
 
 
+def add(send, item):
+    send("PUT", f"/cart/{item}/{uuid.uuid4()}", count=2)
+
+
 def test_a_cart_is_filled_whichever_call_fails(shared_kvcluster, send):
+    path = f"/cart/figs/{uuid.uuid4()}"
+
     def fill():
         send("POST", "/login/ada")
-        send("PUT", "/cart/figs", count=2)
+        send("PUT", path, count=2)
 
     for fault in shared_kvcluster.each_fault(crashes=True, races=True):
         with fault:
@@ -36,12 +42,12 @@ def test_a_cart_is_filled_whichever_call_fails(shared_kvcluster, send):
 def test_a_checkout_orders_once_whichever_call_fails(shared_kvcluster, send):
     for fault in shared_kvcluster.each_fault(crashes=True, races=True):
         send("POST", "/login/ada")
-        send("PUT", "/cart/figs", count=2)
+        add(send, "figs")
         path = f"/orders/{uuid.uuid4()}"
         with fault:
             order = send("PUT", path, postcode="N1")
         if fault.outcome == "crashed":
-            shared_kvcluster.advance(60)  # the locks expire
+            shared_kvcluster.advance(60)  # the cache's locks expire
             order = send("PUT", path, postcode="N1")
         assert (order["items"], order["total"]) == ({"figs": 2}, "2.00")
         assert (send("GET", "/orders"), send("GET", "/cart")) == ([order], {})
@@ -52,11 +58,23 @@ def test_a_checkout_orders_once_whichever_call_fails(shared_kvcluster, send):
 def test_two_tabs_order_a_cart_once(shared_kvcluster, send):
     for fault in shared_kvcluster.each_fault(races=True):
         send("POST", "/login/ada")
-        send("PUT", "/cart/figs", count=2)
+        add(send, "figs")
         with fault, ThreadPoolExecutor(2) as tabs:
             for _ in range(2):
                 tabs.submit(send, "PUT", f"/orders/{uuid.uuid4()}", postcode="N1")
         assert len(send("GET", "/orders")) == 1
+
+
+def test_units_that_are_added_during_a_checkout_are_not_lost(shared_kvcluster, send):
+    for fault in shared_kvcluster.each_fault(races=True):
+        send("POST", "/login/ada")
+        add(send, "figs")
+        with fault, ThreadPoolExecutor(2) as tabs:
+            order = tabs.submit(send, "PUT", f"/orders/{uuid.uuid4()}", postcode="N1")
+            tabs.submit(add, send, "figs")
+        assert order.result()["items"]["figs"] + send("GET", "/cart").get("figs", 0) == 4
+        send("DELETE", "/cart/figs")
+        assert send("GET", "/cart") == {}
 
 
 def test_a_session_ends_an_hour_after_its_last_use(shared_kvcluster, send):
@@ -74,7 +92,7 @@ def test_concurrent_tabs_lose_no_item_while_nodes_die(shared_kvcluster, send):
     for node in shared_kvcluster.ids:
         wanted = {f"{node}-item{number}": 2 for number in range(20)}
         with ThreadPoolExecutor(4) as tabs:
-            adding = [tabs.submit(send, "PUT", f"/cart/{item}", count=2) for item in wanted]
+            adding = [tabs.submit(add, send, item) for item in wanted]
             wait(adding, return_when="FIRST_COMPLETED")
             shared_kvcluster.kill(node)
         assert not any(each.exception() for each in adding)
