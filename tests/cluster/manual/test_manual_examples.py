@@ -35,6 +35,7 @@ SCRIPT_PAGES = [
     "use/change-feed.md",
     "use/caching.md",
     "use/client.md",
+    "use/data-types.md",
     "redis/README.md",
     "redis/scripts.md",
     "redis/recipes.md",
@@ -113,9 +114,10 @@ def test_the_example_shop_passes_its_chaos_test(tmp_path):
     ("right", "wrong"),
     [
         ("app.add_exception_handler", "# "),
-        ("{customer}:{order_id}", "{customer}:{secrets.token_hex()}"),
+        ('if await orders.get(f"order:{customer}:{order_id}")', "if False"),
+        ("discard(*order.additions)", "clear()"),
     ],
-    ids=["no error handler", "unsafe checkout"],
+    ids=["no error handler", "unrepeatable checkout", "cleared cart"],
 )
 def test_the_tests_of_the_shop_find_its_mistakes(tmp_path, right, wrong):
     shop = shutil.copytree(DOCS / "shop", tmp_path / "shop") / "shop.py"
