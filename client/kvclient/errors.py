@@ -274,7 +274,10 @@ class LockLost(KVError):
 
 
 class Timeout(KVError):
-    """A read was not answered in time, or `wait_converged` reached its timeout."""
+    """A read was not answered in time, or `modify` or `wait_converged` reached its timeout.
+
+    Nothing was written.
+    """
 
     default_retry_safe = True
 
