@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Sets up a fresh clone and runs development tasks, using only Python: `python3 dev.py VERB`.
 
-The environment lives in .venv. It is rebuilt when the lock files, pyproject.toml, the interpreter
+The environment lives in .venv. It is rebuilt when the lock file, pyproject.toml, the interpreter
 or the path of this directory change. Dependencies are installed only as hash-checked wheels from a
 lock file. A failed static check stops the run before the tests.
 """
@@ -28,6 +28,7 @@ ROOT = Path(__file__).resolve().parent
 VENV = ROOT / ".venv"
 BIN = VENV / "bin"
 LOCKS = {"run": ROOT / "requirements.lock", "dev": ROOT / "requirements-dev.lock"}
+"""The first is for deployments. .venv always has the second, so pytest also works after `up`."""
 UV = "uv==0.13.9"
 COMPILE = ("-m", "compileall", "-qq", "-j", "0", "-x", "/(mypyc?|pygments/lexers|setuptools)/")
 """Paths that are not precompiled. They are half of all files, and are rarely imported."""
@@ -106,32 +107,24 @@ def take_fitting_python(argv: list[str]) -> None:
     )
 
 
-def stamp_of(kind: str) -> str:
-    """Return a fingerprint of the inputs of an environment of `kind`."""
+def stamp_of() -> str:
+    """Return a fingerprint of the inputs of the environment."""
     digest = hashlib.sha256(f"{sys.version_info[:3]} {PYTHON} {ROOT}\n".encode())
-    for path in (LOCKS[kind], ROOT / "pyproject.toml", *sorted(ROOT.glob("kvnode/**/*.c"))):
+    for path in (LOCKS["dev"], ROOT / "pyproject.toml", *sorted(ROOT.glob("kvnode/**/*.c"))):
         digest.update(path.read_bytes())
-    return f"{kind} {digest.hexdigest()}"
+    return digest.hexdigest()
 
 
-def is_current(kind: str) -> bool:
-    """Return whether .venv is up to date for `kind`. The dev environment includes the run
-    environment.
-    """
-    stamp = VENV / "kvnode-stamp"
-    return stamp.exists() and stamp.read_text() in (stamp_of(kind), stamp_of("dev"))
-
-
-def setup(kind: str) -> None:
-    """Install the lock file of `kind` and this project into .venv, unless it is up to date."""
+def setup() -> None:
+    """Install the locked dependencies and this project into .venv, unless it is up to date."""
     with open(__file__) as guard:
         fcntl.flock(guard, fcntl.LOCK_EX)  # two terminals may run this at once
-        if not is_current(kind):
-            with step(f"setting up .venv from {LOCKS[kind].name}"):
-                if not is_current("run"):  # running nodes may be using it, so only add the tools
-                    make_venv()
-                install(kind)
-            (VENV / "kvnode-stamp").write_text(stamp_of(kind))
+        stamp = VENV / "kvnode-stamp"
+        if not stamp.exists() or stamp.read_text() != stamp_of():
+            with step(f"setting up .venv from {LOCKS['dev'].name}"):
+                make_venv()
+                install()
+            stamp.write_text(stamp_of())
 
 
 def make_venv() -> None:
@@ -142,15 +135,15 @@ def make_venv() -> None:
     run(str(PYTHON), "-m", "venv", "--clear", str(VENV))
 
 
-def install(kind: str) -> None:
+def install() -> None:
     """Install the locked wheels, then this project in editable mode. Nothing else is downloaded."""
     pip = ("-m", "pip", "--disable-pip-version-check", "install", "--quiet", "--no-deps")
     locked = (*pip, "--no-compile", "--require-hashes", "--only-binary", ":all:", "--requirement")
     # The locked pip comes first, because it reads the index twice as fast as Python 3.11's own.
-    if pin := re.search(r"^pip==.*(\n .*)+", LOCKS[kind].read_text(), re.MULTILINE):
+    if pin := re.search(r"^pip==.*(\n .*)+", LOCKS["dev"].read_text(), re.MULTILINE):
         (VENV / "pip.lock").write_text(pin[0])
         run("python", *locked, str(VENV / "pip.lock"))
-    run("python", *locked, str(LOCKS[kind]))
+    run("python", *locked, str(LOCKS["dev"]))
     # Compile on all cores; pip would use one. A file that fails to compile is never imported.
     subprocess.run([BIN / "python", *COMPILE, VENV / "lib"])
     run("python", *pip, "--no-index", "--no-build-isolation", "--editable", str(ROOT))
@@ -187,7 +180,7 @@ def become(tool: str, *args: str) -> None:
 
 def up(args: list[str]) -> None:
     """Start a local cluster: kvnode up ARGS."""
-    setup("run")
+    setup()
     become("kvnode", "up", *args)
 
 
@@ -199,7 +192,7 @@ def run_check(check: tuple[str, ...]) -> subprocess.CompletedProcess[str]:
 
 def check(args: list[str]) -> None:
     """Run only the static checks."""
-    setup("dev")
+    setup()
     failures = 0
     with ThreadPoolExecutor(2) as pool:
         # Only this thread prints, because the lines of concurrent prints can be interleaved.
@@ -213,7 +206,7 @@ def check(args: list[str]) -> None:
 
 def test(args: list[str]) -> None:
     """Run the checks and the quick tests; --slow, --long, --all: other tiers; ARGS: pytest ARGS."""
-    setup("dev")
+    setup()
     os.chdir(ROOT)
     # The tests start hundreds of nodes, and cached bytecode saves a third of each start.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -227,44 +220,44 @@ def test(args: list[str]) -> None:
 
 
 def prepare(args: list[str]) -> None:
-    """Set up .venv only; --run: without the development tools."""
-    setup("run" if args == ["--run"] else "dev")
+    """Set up .venv only."""
+    setup()
 
 
 def tidy(args: list[str]) -> None:
     """Apply ruff's automatic fixes, and format the code."""
-    setup("dev")
+    setup()
     run("ruff", "check", "--fix", *args, ".")
     run("ruff", "format", *args, ".")
 
 
 def proto(args: list[str]) -> None:
     """Regenerate the protobuf code."""
-    setup("dev")
+    setup()
     become("python", str(ROOT / "proto/generate.py"), *args)
 
 
 def generate(args: list[str]) -> None:
     """Regenerate the sync client from the async client."""
-    setup("dev")
+    setup()
     become("python", str(ROOT / "client/generate_sync.py"), *args)
 
 
 def docs(args: list[str]) -> None:
     """Regenerate the reference pages in docs/reference from the source."""
-    setup("dev")
+    setup()
     become("python", str(ROOT / "docs/generate.py"), *args)
 
 
 def soak(args: list[str]) -> None:
     """Run the long randomised tests: python -m tests.soak ARGS."""
-    setup("dev")
+    setup()
     become("python", "-m", "tests.soak", *args)
 
 
 def released(args: list[str]) -> None:
     """Run the latest release's tests, then compare calls; calls: only that; ARGS: pytest ARGS."""
-    setup("dev")
+    setup()
     os.chdir(ROOT)
     if not args:
         run("python", "-m", "tests.released", *PARALLEL)
@@ -276,7 +269,7 @@ def released(args: list[str]) -> None:
 
 def lock(args: list[str]) -> None:
     """Update the lock files from pyproject.toml; --upgrade: use newer releases."""
-    setup("dev")
+    setup()
     run("python", "-m", "pip", "install", "--quiet", UV)
     compile_ = ("pip", "compile", "--quiet", "pyproject.toml", "--universal", "--no-annotate")
     exact = ("--python-version", "3.11", "--generate-hashes")

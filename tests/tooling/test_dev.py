@@ -37,10 +37,6 @@ def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def stamp(clone: Path, kind: str) -> None:
-    (clone / ".venv" / "kvnode-stamp").write_text(dev.stamp_of(kind))
-
-
 def test_running_python_is_a_supported_version() -> None:
     assert dev.fits()
 
@@ -100,36 +96,27 @@ def test_python_without_venv_support_gets_advice_on_what_to_install(
     assert list((clone / ".venv").iterdir()) == []
 
 
-def test_an_environment_is_current_until_its_lock_or_the_project_changes(clone: Path) -> None:
-    assert not dev.is_current("run")
-    stamp(clone, "run")
-    assert dev.is_current("run")
-    (clone / "run.lock").write_text("# newer\n")
-    assert not dev.is_current("run")
-    stamp(clone, "run")
-    (clone / "pyproject.toml").write_text("# newer\n")
-    assert not dev.is_current("run")
-
-
-def test_dev_environment_satisfies_run_but_not_the_reverse(clone: Path) -> None:
-    stamp(clone, "dev")
-    assert dev.is_current("run")
-    stamp(clone, "run")
-    assert not dev.is_current("dev")
-
-
-def test_dev_tools_are_added_to_a_run_environment_without_recreating_it(
-    clone: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    done: list[str] = []
+def test_the_environment_is_rebuilt_only_if_its_lock_or_the_project_changes(clone, monkeypatch):
+    done = []
     monkeypatch.setattr(dev, "make_venv", lambda: done.append("new"))
-    monkeypatch.setattr(dev, "install", done.append)
-    for kind in ("run", "dev", "dev"):
-        dev.setup(kind)
-    assert done == ["new", "run", "dev"]
-    (clone / "dev.lock").write_text("# newer\n")
-    dev.setup("dev")
-    assert done[3:] == ["new", "dev"]
+    monkeypatch.setattr(dev, "install", lambda: done.append("installed"))
+    for builds, changed in enumerate(("dev.lock", "pyproject.toml", "pyproject.toml"), 1):
+        (clone / changed).write_text(f"# version {builds}\n")
+        dev.setup()
+        dev.setup()
+        assert done == ["new", "installed"] * builds
+
+
+def test_up_installs_pytest_and_the_plugins_that_its_configuration_loads(clone, monkeypatch):
+    commands = []
+    monkeypatch.setitem(dev.LOCKS, "dev", ROOT / "requirements-dev.lock")
+    for name in ("run", "become"):
+        monkeypatch.setattr(dev, name, lambda *words: commands.append(words))
+    monkeypatch.setattr(dev.subprocess, "run", lambda _: None)
+    dev.up([])
+    locks = "".join(Path(each[-1]).read_text() for each in commands if "--requirement" in each)
+    installed = set(re.findall(r"^([\w.-]+)==", locks, re.MULTILINE))
+    assert {"pytest", "pytest-timeout", "pytest-xdist", "hypothesis"} <= installed
 
 
 def test_a_tool_that_fails_stops_the_run_with_its_status(capfd: pytest.CaptureFixture[str]) -> None:
@@ -171,7 +158,7 @@ def run_test_verb(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], *args: str
 ) -> tuple[object, list[str]]:
     """Run `dev.py test ARGS` with fake tools; count the passed checks, and list the test runs."""
-    monkeypatch.setattr(dev, "setup", lambda kind: None)
+    monkeypatch.setattr(dev, "setup", lambda: None)
     monkeypatch.chdir(ROOT)  # restored afterwards, like the variable below
     monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
     commands = []
@@ -205,7 +192,7 @@ def test_a_tier_runs_its_checks_and_its_tests(ending, monkeypatch, capfd, args, 
 )
 def test_the_verb_released_runs_the_old_tests_and_compares_the_calls(monkeypatch, args, expected):
     commands = []
-    monkeypatch.setattr(dev, "setup", lambda kind: None)
+    monkeypatch.setattr(dev, "setup", lambda: None)
     monkeypatch.chdir(ROOT)
     for name in ("run", "become"):
         monkeypatch.setattr(dev, name, lambda *words: commands.append(words[2:]))
@@ -222,7 +209,7 @@ def test_a_failed_check_shows_its_output_and_fails_the_run(ending, monkeypatch, 
 
 def test_verdicts_are_whole_lines_in_the_order_of_the_checks(ending, monkeypatch, capfd):
     ending('"") sleep 0.2;;')  # The first check, which has no arguments, ends last.
-    monkeypatch.setattr(dev, "setup", lambda kind: None)
+    monkeypatch.setattr(dev, "setup", lambda: None)
     dev.check([])
     assert capfd.readouterr().out.splitlines() == [f"-- {name}: ok" for name, *_ in dev.CHECKS]
 

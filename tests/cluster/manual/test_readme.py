@@ -94,7 +94,7 @@ def clone(tmp_path: Path, base: int) -> Path:
         "import sys\nfrom kvnode.cli.main import main\nsys.exit(main())\n"
     )
     command.chmod(0o755)
-    stamp = "import dev; (dev.VENV / 'kvnode-stamp').write_text(dev.stamp_of('run'))"
+    stamp = "import dev; (dev.VENV / 'kvnode-stamp').write_text(dev.stamp_of())"
     subprocess.run([_python(), "-c", stamp], cwd=made, check=True)
     return made
 
