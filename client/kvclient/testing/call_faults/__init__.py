@@ -8,7 +8,9 @@
   `requests` gives a request its outcome.
 - `crashes` ends a block as if its process had been killed.
 - `scheduler` runs the calls in a chosen order, and `activity` detects when all callers wait.
-- `reports` names the round in which a test has failed.
+  `uncontrolled` notices the callers that it cannot order.
+- `increments` gives concurrent increments the same number.
+- `reports` counts the rounds, and names the round in which a test has failed.
 
 See docs/use/testing.md, Meiklejohn et al., "Service-Level Fault Injection Testing" (2021), and
 Musuvathi and Qadeer, "Iterative Context Bounding for Systematic Testing of Multithreaded Programs"

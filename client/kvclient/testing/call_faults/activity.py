@@ -25,7 +25,7 @@ from traceback import walk_stack
 from types import FrameType
 from typing import Any, TypeAlias
 
-from kvclient.testing.call_faults import callers, stacks
+from kvclient.testing.call_faults import stacks
 from kvclient.testing.call_faults.callers import Group
 from kvproto.process.real_time import monotonic
 
@@ -42,8 +42,6 @@ _TIMED_WAITS = {
     each.__code__ for each in (Future.result, Future.exception, wait, threading.Thread.join)
 }
 _TIMED_WAIT_DEPTH = 3
-_TIMEOUT_CALLBACKS = ("_on_timeout", "_release_waiter", "_timeout")
-"""The callbacks of `asyncio.timeout`, of `wait_for` in Python 3.11, and of anyio's deadlines."""
 
 Runner: TypeAlias = threading.Thread | asyncio.Task[Any]
 
@@ -95,7 +93,7 @@ class Activity:
 
     def _threads(self) -> list[tuple[threading.Thread, FrameType]]:
         frames = sys._current_frames()
-        frames.pop(threading.get_ident())
+        frames.pop(threading.get_ident(), None)  # Under gevent, it names a greenlet.
         return [
             (thread, frames[thread.ident])
             for thread in threading.enumerate()
@@ -130,12 +128,9 @@ class Activity:
             for frame, _ in islice(walk_stack(top), _TIMED_WAIT_DEPTH):
                 if frame.f_code in _TIMED_WAITS and (timeout := frame.f_locals.get("timeout")):
                     yield timeout
-        for loop in {task.get_loop() for task in self._group.tasks.copy()}:
-            for timer in [*getattr(loop, "_scheduled", ())]:
-                caller = timer._context.get(callers.current, callers.OUTSIDER)
-                name = getattr(timer._callback, "__name__", "")
-                if caller.group is self._group and name in _TIMEOUT_CALLBACKS:
-                    yield timer.when() - loop.time()
+        for timer, due in self._group.timeouts.copy():
+            if not timer.cancelled() and (left_s := due - monotonic()) > 0:
+                yield left_s
 
     def _polls(self, runner: Runner, place: Hashable, nap: Hashable) -> bool:
         naps = self._naps[runner][place]

@@ -6,6 +6,7 @@ passed, so its calls fail as a whole, and their requests are left alone.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
@@ -23,13 +24,13 @@ from kvclient._calls.call_hook import (
     OperationsCall,
     WorkCall,
 )
-from kvclient.testing.call_faults import callers, requests
+from kvclient.testing.call_faults import callers, increments, requests
 from kvclient.testing.call_faults.activity import current_runner
 from kvclient.testing.call_faults.blocks import Block, StuckLock
 from kvclient.testing.call_faults.callers import Caller
-from kvclient.testing.call_faults.calls import Site, current_site, in_lease, is_in_lease
-from kvclient.testing.call_faults.outcomes import CRASHES, SENT, Outcome
-from kvclient.testing.call_faults.scheduler import Step
+from kvclient.testing.call_faults.calls import Site, current_site, in_lease, is_in_lease, shown
+from kvclient.testing.call_faults.outcomes import CRASHES, SENT, Outcome, Race
+from kvclient.testing.call_faults.scheduler import Scheduler, Step
 from kvclient.testing.call_faults.script import Script
 
 _POLL_S = 60.0
@@ -61,6 +62,8 @@ class AsyncInterceptor:
         if caller.group is self._block:
             return await self._send_in_turn(call, send, caller, site)
         self._block.activity.ignore(current_runner())
+        if self._block.uncontrolled is not None:
+            self._block.uncontrolled.note_outsider(call, site)
         outcome = self._decide(call, site)
         return await self._send(call, send, None if outcome in CRASHES else outcome)
 
@@ -81,17 +84,23 @@ class AsyncInterceptor:
     async def _send_in_turn(
         self, call: ClientCall, send: AsyncSend, caller: Caller, site: Site
     ) -> Any:
-        if (scheduler := self._block.scheduler) is None:
+        block = self._block
+        if (scheduler := block.scheduler) is None or block.uncontrolled is None:
             return await self._send_or_crash(call, send, caller, site)
-        turn = AsyncSignal()
-        step = Step(caller, call, site, turn.set, partial(self._block.is_locked_out, call))
-        scheduler.arrive(step)
-        try:
-            while not await turn.wait(_POLL_S):
-                pass
-            return await self._send_or_crash(call, send, caller, site)
-        finally:
-            scheduler.leave(step)
+        step = Step(caller, call, site, lambda: None, partial(block.is_locked_out, call))
+        with block.uncontrolled.calling(call, caller, site):
+            try:
+                await _wait_for_turn(step, scheduler.arrive)
+                if step is scheduler.held and call.kind is CallKind.WRITE:
+                    await _pause(block, scheduler, step, Race.PAUSED_BEFORE)
+                result = await self._send_or_crash(call, send, caller, site)
+                step.counts += increments.counts_of(call, result)
+                if step is scheduler.held:
+                    _miss_increments(scheduler, step)
+                    await _pause(block, scheduler, step, Race.PAUSED_AFTER)
+                return result
+            finally:
+                scheduler.leave(step)
 
     async def _send_or_crash(
         self, call: ClientCall, send: AsyncSend, caller: Caller, site: Site
@@ -151,6 +160,43 @@ async def _refuse_dead_callers(call: ClientCall, send: AsyncSend) -> Any:
     return await send(call)
 
 
+# ---- races ----
+
+
+async def _wait_for_turn(step: Step, queue: Callable[[Step], None]) -> None:
+    turn = AsyncSignal()
+    step.start = turn.set
+    queue(step)
+    while not await turn.wait(_POLL_S):
+        pass
+
+
+def _miss_increments(scheduler: Scheduler, held: Step) -> None:
+    """Let the held call miss the increments that have overtaken it, or note that it could."""
+    concurrent = (count for rival in scheduler.rivals() for count in rival.counts)
+    for count, number in increments.overlapping(held.counts, concurrent):
+        scheduler.further_races.add(Race.MISSED_INCREMENT)
+        if scheduler.race is Race.MISSED_INCREMENT:
+            count.replace(number)
+            scheduler.effect = (
+                f"returns {number} instead of {count.after}, because it misses a concurrent "
+                "increment, as it can if the callers are different processes"
+            )
+
+
+async def _pause(block: Block, scheduler: Scheduler, held: Step, race: Race) -> None:
+    """Pause the held call while the leases end and the others run, or note that this matters."""
+    if block.has_successor(rival.call for rival in scheduler.rivals()):
+        scheduler.further_races.add(race)
+    if scheduler.race is race and (leases := block.held_leases()):
+        names = " and ".join(shown(lease._name) for lease in leases)
+        scheduler.effect = f"{race.label}, and loses the lock {names} while the other callers run"
+        with in_lease():
+            for lease in leases:
+                await _lose(lease, held.call.connection)
+        await _wait_for_turn(held, scheduler.pause)
+
+
 # ---- leases ----
 
 
@@ -168,13 +214,18 @@ async def _send_lease_call(
     if call.kind is CallKind.LOCK:
         await _skip_wait(block, lease)
         await send(call)
-    if outcome is Outcome.LEASE_LOST:  # As if the holder had been paused for longer than the TTL.
-        lease._is_lost = True
-        await lease._withdraw()
+    if outcome is Outcome.LEASE_LOST:
+        await _lose(lease, lease._connection)
     if call.kind is not CallKind.LOCK:
         await send(call)
     if outcome is Outcome.APPLIED:
         raise requests.error_of(outcome, is_write=True)
+
+
+async def _lose(lease: AsyncLease, connection: AsyncConnection) -> None:
+    """End a lease now, as if its holder had been paused for longer than the TTL."""
+    lease._is_lost = True
+    await async_expire(StuckLock(lease._keyspace, lease._name, lease._owner, 0), connection)
 
 
 async def _skip_wait(block: Block, lease: AsyncLease) -> None:
@@ -189,7 +240,7 @@ async def _skip_wait(block: Block, lease: AsyncLease) -> None:
 
 
 async def async_expire(stuck: StuckLock, connection: AsyncConnection) -> None:
-    """Free a lock whose release has failed."""
+    """Free a lock that its holder no longer renews or releases."""
     lease = AsyncLease(
         connection, stuck.keyspace, stuck.name, None, ttl=1, wait=0, renew=False, timeout=None
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -20,6 +20,7 @@ from kvclient.testing.call_faults.crashes import Unwinding
 from kvclient.testing.call_faults.outcomes import CRASHES
 from kvclient.testing.call_faults.scheduler import Scheduler
 from kvclient.testing.call_faults.script import Script
+from kvclient.testing.call_faults.uncontrolled import Uncontrolled
 
 _REFUSALS_MAX = 10
 _running: set[Block] = set()
@@ -56,6 +57,7 @@ class Block(Group):
         super().__init__()
         self.scheduler = scheduler
         self.activity = Activity(self)
+        self.uncontrolled = Uncontrolled(self, patches) if scheduler else None
         self.leases: list[Any] = []
         self.stuck: StuckLock | None = None
         self._in_flight: list[threading.Thread] = []
@@ -65,7 +67,7 @@ class Block(Group):
         patches.callback(_running.discard, self)
         root, runner = Caller(self), current_runner()
         if isinstance(runner, asyncio.Task):
-            self.tasks.add(runner)
+            self.add(runner)
         if scheduler is not None:
             scheduler.open(root, self.activity)
             patches.callback(scheduler.close)
@@ -79,8 +81,20 @@ class Block(Group):
         """Return whether a call would wait for a lock that one of the block's callers holds."""
         if not (isinstance(call, LeaseCall) and call.kind is CallKind.LOCK and call.lease._wait_s):
             return False
+        return self._holds_lock_of(call)
+
+    def held_leases(self) -> list[Any]:
+        """Return the leases that the block's callers hold now."""
+        return [lease for lease in dict.fromkeys(self.leases) if lease.remaining]
+
+    def has_successor(self, calls: Iterable[ClientCall]) -> bool:
+        """Return whether one of these calls wants a lock that one of the block's callers holds."""
+        return any(self._holds_lock_of(call) for call in calls if call.kind is CallKind.LOCK)
+
+    def _holds_lock_of(self, call: ClientCall) -> bool:
+        assert isinstance(call, LeaseCall)
         wanted = call.lease._keyspace, call.lease._name
-        return any((x._keyspace, x._name) == wanted and x.remaining for x in self.leases)
+        return any((x._keyspace, x._name) == wanted for x in self.held_leases())
 
     # ---- crashes ----
 

@@ -1,8 +1,8 @@
 """Identifies the threads, tasks and pool jobs that a block starts, directly or indirectly.
 
 Python has no hook for their start, so the three methods that start them are wrapped while a block
-runs. The wrappers only set a context variable, which libraries such as anyio and asgiref carry to
-the threads that work for a caller.
+runs, in any implementation of the event loop. The wrappers set a context variable, which libraries
+such as anyio and asgiref carry to the threads that work for a caller.
 """
 
 from __future__ import annotations
@@ -16,10 +16,15 @@ from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
+from weakref import WeakSet
 
 from kvclient.testing.call_faults import stacks
-from kvclient.testing.call_faults.patches import replace_method
+from kvclient.testing.call_faults.patches import wrap_loop_methods, wrap_method
 from kvclient.testing.call_faults.stacks import Line
+from kvproto.process.real_time import monotonic
+
+_TIMEOUT_CALLBACKS = ("_on_timeout", "_release_waiter", "_timeout")
+"""The callbacks of `asyncio.timeout`, of `wait_for` in Python 3.11, and of anyio's deadlines."""
 
 Origin: TypeAlias = tuple[str, Line]
 """The kind of a caller, and the line that has started it."""
@@ -36,6 +41,14 @@ class Group:
     is_dead: bool = False
     tasks: set[asyncio.Task[Any]] = field(default_factory=set)
     """The tasks that have not finished."""
+    known_tasks: WeakSet[asyncio.Task[Any]] = field(default_factory=WeakSet)
+    timeouts: list[tuple[asyncio.Handle, float]] = field(default_factory=list)
+    """The timers of the tasks' timeouts, each with the monotonic time at which it is due."""
+
+    def add(self, task: asyncio.Task[Any]) -> None:
+        """Note a task of one of the callers."""
+        self.tasks.add(task)
+        self.known_tasks.add(task)
 
     def forget(self, task: asyncio.Task[Any]) -> None:
         """Drop a finished task. After a crash, asyncio must not log its error as unretrieved."""
@@ -90,38 +103,48 @@ def acting_as(caller: Caller) -> Iterator[None]:
 
 def track_scheduling(patches: ExitStack) -> None:
     """Give each thread, task and job a caller of its own, until `patches` is closed."""
+    wrap_loop_methods(patches, create_task=_create_task, call_later=_set_timer, call_at=_set_timer)
+    wrap_method(patches, ThreadPoolExecutor, "submit", _submit)
+    wrap_method(patches, threading.Thread, "start", _start)
 
-    def create_task(*arguments: Any, **options: Any) -> asyncio.Task[Any]:
-        with acting_as(child := _new_child("task")):
-            task: asyncio.Task[Any] = real_create_task(*arguments, **options)
-        if child.group is not None:
-            child.group.tasks.add(task)
-            task.add_done_callback(child.group.forget)
-        return task
 
-    def submit(pool: ThreadPoolExecutor, /, *arguments: Any, **options: Any) -> Any:
-        child = _new_child("job")
-        with acting_as(OUTSIDER):  # A new worker thread also serves later rounds.
-            return real_submit(pool, _run_as, child, *arguments, **options)
+def _create_task(create: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+    with acting_as(child := _new_child("task")):
+        task = create(*arguments, **options)
+    if child.group is not None:
+        child.group.add(task)
+        task.add_done_callback(child.group.forget)
+    return task
 
-    def start(thread: threading.Thread) -> None:
-        child, real_run = _new_child("thread"), thread.run
 
-        def run() -> None:
-            try:
-                _run_as(child, real_run)
-            except BaseException:
-                if not child.is_dead:  # The threads of a crashed process end silently.
-                    raise
-            finally:
-                vars(thread).pop("run", None)
+def _set_timer(set_timer: Callable[..., Any], /, loop: Any, *arguments: Any, **options: Any) -> Any:
+    timer, group = set_timer(loop, *arguments, **options), current.get().group
+    is_timeout = any(getattr(x, "__name__", "") in _TIMEOUT_CALLBACKS for x in arguments[1:2])
+    if group is not None and is_timeout and hasattr(timer, "when"):  # uvloop: not if it is due.
+        group.timeouts.append((timer, monotonic() + timer.when() - loop.time()))
+    return timer
 
-        vars(thread)["run"] = run
-        real_start(thread)
 
-    real_create_task = replace_method(patches, asyncio.BaseEventLoop, "create_task", create_task)
-    real_submit = replace_method(patches, ThreadPoolExecutor, "submit", submit)
-    real_start = replace_method(patches, threading.Thread, "start", start)
+def _submit(submit: Callable[..., Any], pool: object, /, *arguments: Any, **options: Any) -> Any:
+    child = _new_child("job")
+    with acting_as(OUTSIDER):  # A new worker thread also serves later rounds.
+        return submit(pool, _run_as, child, *arguments, **options)
+
+
+def _start(start: Callable[..., None], thread: threading.Thread) -> None:
+    child, real_run = _new_child("thread"), thread.run
+
+    def run() -> None:
+        try:
+            _run_as(child, real_run)
+        except BaseException:
+            if not child.is_dead:  # The threads of a crashed process end silently.
+                raise
+        finally:
+            vars(thread).pop("run", None)
+
+    vars(thread)["run"] = run
+    start(thread)
 
 
 def _new_child(kind: str) -> Caller:

@@ -14,10 +14,12 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from kvclient._base.key_names import Name
+from kvclient._calls.call_hook import CallKind
 from kvclient.testing.call_faults import callers, stacks
 from kvclient.testing.call_faults.callers import track_scheduling as track_scheduling
 from kvclient.testing.call_faults.stacks import Line
 
+READS = (CallKind.READ, CallKind.SCAN, CallKind.QUERY)
 _KEYS_SHOWN = 3
 _PUBLIC = ("kvclient._api.", "kvclient._admin.", "kvclient.django")
 """The modules that have the public methods."""
@@ -49,8 +51,8 @@ class Site(NamedTuple):
     def describe(self, keys: Sequence[Name]) -> str:
         """Return the method with its keys, and the line."""
         keys = [*dict.fromkeys(keys)]
-        shown = [*map(_shown, keys[:_KEYS_SHOWN]), *["..."] * (len(keys) > _KEYS_SHOWN)]
-        return f"{self.method}({', '.join(shown)}) at {Line(self.file, self.line)}"
+        texts = [*map(shown, keys[:_KEYS_SHOWN]), *["..."] * (len(keys) > _KEYS_SHOWN)]
+        return f"{self.method}({', '.join(texts)}) at {Line(self.file, self.line)}"
 
 
 @dataclass(frozen=True, order=True)
@@ -67,10 +69,11 @@ class Call:
         return self.site.describe(self.keys) + which
 
 
-def _shown(key: Name) -> str:
+def shown(key: Name) -> str:
+    """Return a key as a report shows it."""
     if isinstance(key, bytes):
         return repr(key.decode(errors="backslashreplace"))
-    return f"{_shown(key.key)} in {_shown(key.collection)}"
+    return f"{shown(key.key)} in {shown(key.collection)}"
 
 
 def current_site(request: str, name: str = "") -> Site | None:
@@ -81,7 +84,7 @@ def current_site(request: str, name: str = "") -> Site | None:
     """
     frames, caller = stacks.outer_frames(), callers.current.get()
     client = [*takewhile(stacks.is_client, frames)]
-    if any(stacks.module_of(frame).startswith("kvclient.testing.") for frame in client):
+    if any(map(stacks.is_kit, client)):
         return None
     outer = frames[len(client) :] or client[-1:]
     # `gather(db.get(key))` and `submit(db.get, key)` leave their line on no stack.

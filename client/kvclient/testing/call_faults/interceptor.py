@@ -8,6 +8,7 @@ passed, so its calls fail as a whole, and their requests are left alone.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
@@ -25,13 +26,13 @@ from kvclient._calls.call_hook import (
     WorkCall,
 )
 from kvclient._calls.connection import Connection
-from kvclient.testing.call_faults import callers, requests
+from kvclient.testing.call_faults import callers, increments, requests
 from kvclient.testing.call_faults.activity import current_runner
 from kvclient.testing.call_faults.blocks import Block, StuckLock
 from kvclient.testing.call_faults.callers import Caller
-from kvclient.testing.call_faults.calls import Site, current_site, in_lease, is_in_lease
-from kvclient.testing.call_faults.outcomes import CRASHES, SENT, Outcome
-from kvclient.testing.call_faults.scheduler import Step
+from kvclient.testing.call_faults.calls import Site, current_site, in_lease, is_in_lease, shown
+from kvclient.testing.call_faults.outcomes import CRASHES, SENT, Outcome, Race
+from kvclient.testing.call_faults.scheduler import Scheduler, Step
 from kvclient.testing.call_faults.script import Script
 
 _POLL_S = 60.0
@@ -63,6 +64,8 @@ class Interceptor:
         if caller.group is self._block:
             return self._send_in_turn(call, send, caller, site)
         self._block.activity.ignore(current_runner())
+        if self._block.uncontrolled is not None:
+            self._block.uncontrolled.note_outsider(call, site)
         outcome = self._decide(call, site)
         return self._send(call, send, None if outcome in CRASHES else outcome)
 
@@ -81,17 +84,23 @@ class Interceptor:
         return None
 
     def _send_in_turn(self, call: ClientCall, send: Send, caller: Caller, site: Site) -> Any:
-        if (scheduler := self._block.scheduler) is None:
+        block = self._block
+        if (scheduler := block.scheduler) is None or block.uncontrolled is None:
             return self._send_or_crash(call, send, caller, site)
-        turn = Signal()
-        step = Step(caller, call, site, turn.set, partial(self._block.is_locked_out, call))
-        scheduler.arrive(step)
-        try:
-            while not turn.wait(_POLL_S):
-                pass
-            return self._send_or_crash(call, send, caller, site)
-        finally:
-            scheduler.leave(step)
+        step = Step(caller, call, site, lambda: None, partial(block.is_locked_out, call))
+        with block.uncontrolled.calling(call, caller, site):
+            try:
+                _wait_for_turn(step, scheduler.arrive)
+                if step is scheduler.held and call.kind is CallKind.WRITE:
+                    _pause(block, scheduler, step, Race.PAUSED_BEFORE)
+                result = self._send_or_crash(call, send, caller, site)
+                step.counts += increments.counts_of(call, result)
+                if step is scheduler.held:
+                    _miss_increments(scheduler, step)
+                    _pause(block, scheduler, step, Race.PAUSED_AFTER)
+                return result
+            finally:
+                scheduler.leave(step)
 
     def _send_or_crash(self, call: ClientCall, send: Send, caller: Caller, site: Site) -> Any:
         block = self._block
@@ -149,6 +158,43 @@ def _refuse_dead_callers(call: ClientCall, send: Send) -> Any:
     return send(call)
 
 
+# ---- races ----
+
+
+def _wait_for_turn(step: Step, queue: Callable[[Step], None]) -> None:
+    turn = Signal()
+    step.start = turn.set
+    queue(step)
+    while not turn.wait(_POLL_S):
+        pass
+
+
+def _miss_increments(scheduler: Scheduler, held: Step) -> None:
+    """Let the held call miss the increments that have overtaken it, or note that it could."""
+    concurrent = (count for rival in scheduler.rivals() for count in rival.counts)
+    for count, number in increments.overlapping(held.counts, concurrent):
+        scheduler.further_races.add(Race.MISSED_INCREMENT)
+        if scheduler.race is Race.MISSED_INCREMENT:
+            count.replace(number)
+            scheduler.effect = (
+                f"returns {number} instead of {count.after}, because it misses a concurrent "
+                "increment, as it can if the callers are different processes"
+            )
+
+
+def _pause(block: Block, scheduler: Scheduler, held: Step, race: Race) -> None:
+    """Pause the held call while the leases end and the others run, or note that this matters."""
+    if block.has_successor(rival.call for rival in scheduler.rivals()):
+        scheduler.further_races.add(race)
+    if scheduler.race is race and (leases := block.held_leases()):
+        names = " and ".join(shown(lease._name) for lease in leases)
+        scheduler.effect = f"{race.label}, and loses the lock {names} while the other callers run"
+        with in_lease():
+            for lease in leases:
+                _lose(lease, held.call.connection)
+        _wait_for_turn(held, scheduler.pause)
+
+
 # ---- leases ----
 
 
@@ -164,13 +210,18 @@ def _send_lease_call(block: Block, call: LeaseCall, send: Send, outcome: Outcome
     if call.kind is CallKind.LOCK:
         _skip_wait(block, lease)
         send(call)
-    if outcome is Outcome.LEASE_LOST:  # As if the holder had been paused for longer than the TTL.
-        lease._is_lost = True
-        lease._withdraw()
+    if outcome is Outcome.LEASE_LOST:
+        _lose(lease, lease._connection)
     if call.kind is not CallKind.LOCK:
         send(call)
     if outcome is Outcome.APPLIED:
         raise requests.error_of(outcome, is_write=True)
+
+
+def _lose(lease: Lease, connection: Connection) -> None:
+    """End a lease now, as if its holder had been paused for longer than the TTL."""
+    lease._is_lost = True
+    expire(StuckLock(lease._keyspace, lease._name, lease._owner, 0), connection)
 
 
 def _skip_wait(block: Block, lease: Lease) -> None:
@@ -185,7 +236,7 @@ def _skip_wait(block: Block, lease: Lease) -> None:
 
 
 def expire(stuck: StuckLock, connection: Connection) -> None:
-    """Free a lock whose release has failed."""
+    """Free a lock that its holder no longer renews or releases."""
     lease = Lease(
         connection, stuck.keyspace, stuck.name, None, ttl=1, wait=0, renew=False, timeout=None
     )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from enum import StrEnum
+from enum import IntEnum, StrEnum
 
 
 class Outcome(StrEnum):
@@ -38,6 +38,21 @@ class Outcome(StrEnum):
         return [self] * count
 
 
+class Race(IntEnum):
+    """What happens to the call that waits for the other callers. It decides the round's number."""
+
+    HELD_BACK = 0
+    MISSED_INCREMENT = 1
+    PAUSED_BEFORE = 2
+    PAUSED_AFTER = 3
+
+    @property
+    def label(self) -> str:
+        """The race in words."""
+        return self.name.lower().replace("_", " ") + " this call" * (self in PAUSES)
+
+
+PAUSES = (Race.PAUSED_BEFORE, Race.PAUSED_AFTER)
 SENT = (None, Outcome.APPLIED)
 """The outcomes of the items that reach the nodes during their call."""
 REFUSALS = (Outcome.REFUSED, Outcome.NOT_RELEASED)

@@ -7,12 +7,13 @@ rounds, and leaves the numbers of the others as they are.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import count
 
-from kvclient.testing.call_faults.outcomes import CRASHES, Outcome
+from kvclient.testing.call_faults.outcomes import CRASHES, Outcome, Race
 from kvclient.testing.call_faults.scheduler import Hold, Scheduler
 from kvclient.testing.call_faults.script import Failure, Script
 from kvclient.testing.files import KitError
+
+_NUMBERS_PER_RACE = 10_000
 
 
 def failures(first: Script, *, crashes: bool, races: bool) -> list[Failure]:
@@ -29,7 +30,8 @@ def failures(first: Script, *, crashes: bool, races: bool) -> list[Failure]:
     if (crashes or races) and all(site.is_outside for site in first.repetitions):
         raise KitError(
             "each_fault cannot crash or hold back any call: all of them came from threads or tasks "
-            "that were running before `with fault:`. Start those inside the block"
+            "that were running before `with fault:`, or from greenlets. Use threads or tasks that "
+            "the block starts"
         )
     last = [Failure(write, Outcome.CRASH_AFTER) for write in first.last_writes.values()]
 
@@ -52,6 +54,9 @@ class Holds:
     A caller may make more calls when it goes first than in the first round. Its rounds therefore
     continue until one in which it has finished before it could be held back. Its further numbers
     stay unused.
+
+    The round that holds a call back shows which further races that call can have. Their rounds
+    follow at once, and their numbers exceed its own by multiples of 10,000.
     """
 
     def __init__(self, first: Scheduler | None, first_number: int) -> None:
@@ -63,16 +68,23 @@ class Holds:
         """Return the hold of a round, or None if no round has this number."""
         if not self._lineages or number < self._first_number:
             return None
-        call, caller = divmod(number - self._first_number, len(self._lineages))
-        return Hold(self._lineages[caller], call + 1)
+        race, place = divmod(number - self._first_number, _NUMBERS_PER_RACE)
+        call, caller = divmod(place, len(self._lineages))
+        return Hold(self._lineages[caller], call + 1, Race(race)) if race < len(Race) else None
 
     def schedulers(self) -> Iterator[tuple[int, Scheduler]]:
         """Yield the number and the scheduler of each round, which must run before the next."""
         unfinished = {*self._lineages}
-        for number in count(self._first_number):
+        for number in range(self._first_number, self._first_number + _NUMBERS_PER_RACE):
             if not unfinished:
                 return
             if (hold := self.get(number)) and hold.lineage in unfinished:
                 yield number, (scheduler := Scheduler(hold))
                 if scheduler.held is None:
                     unfinished.remove(hold.lineage)
+                for race in sorted(scheduler.further_races):
+                    yield number + race * _NUMBERS_PER_RACE, Scheduler(hold._replace(race=race))
+        raise KitError(
+            f"races=True has not held back every call after {_NUMBERS_PER_RACE:,} numbered rounds: "
+            "make fewer calls in the block"
+        )

@@ -26,6 +26,7 @@ from kvclient._routing.retry import Code, Refusal, error_at_deadline
 from kvclient._sessions.session import Session
 from kvclient._transport.cluster_connection import ClusterConnection
 from kvclient.errors import KVError, Timeout, Unavailable, Uncertain
+from kvclient.testing.call_faults.calls import READS
 from kvclient.testing.call_faults.outcomes import REFUSALS, SENT, Outcome, possible_outcomes
 from kvclient.testing.call_faults.script import Script
 from kvclient.testing.files import KitError
@@ -56,7 +57,7 @@ def outcomes_of(call: ClientCall) -> list[Outcome]:
         case _:
             assert isinstance(call, WorkCall)
             *_, outcomes = describe(call.work)
-    if call.kind in (CallKind.READ, CallKind.SCAN, CallKind.QUERY):
+    if call.kind in READS:
         return outcomes
     return [*outcomes, Outcome.CRASH_BEFORE, *[Outcome.CRASH_MIDWAY] * is_batch]
 

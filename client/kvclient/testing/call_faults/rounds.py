@@ -13,12 +13,13 @@ from kvclient.testing.call_faults import plans
 from kvclient.testing.call_faults.async_interceptor import AsyncInterceptor
 from kvclient.testing.call_faults.blocks import Block
 from kvclient.testing.call_faults.interceptor import Interceptor, expire
-from kvclient.testing.call_faults.outcomes import CRASHES
-from kvclient.testing.call_faults.reports import running_round
+from kvclient.testing.call_faults.outcomes import CRASHES, PAUSES
+from kvclient.testing.call_faults.reports import expect_rounds, running_round
 from kvclient.testing.call_faults.requests import deliver
 from kvclient.testing.call_faults.scheduler import Scheduler
 from kvclient.testing.call_faults.script import Script
 from kvclient.testing.files import KitError
+from kvproto.process.native import active_gevent
 
 _MISSES_SHOWN = 5
 _EMPTIED = (
@@ -48,8 +49,16 @@ class Fault:
     def outcome(self) -> str | None:
         """How the call fails, such as "refused" or "crashed". It is None in the first round."""
         if (planned := self._script.planned) is None:
-            return "held back" if self.number else None
+            if self._scheduler is None or not self.number:
+                return None
+            return "paused" if (race := self._scheduler.race) in PAUSES else race.label
         return "crashed" if planned.outcome in CRASHES else planned.outcome.value
+
+    @property
+    def _kind(self) -> str:
+        if (planned := self._script.planned) is None:
+            return "races" if self.number else "no fault"
+        return "crashes" if planned.outcome in CRASHES else "failed calls"
 
     def __str__(self) -> str:
         if (planned := self._script.planned) is not None:
@@ -58,7 +67,7 @@ class Fault:
             return "no fault"
         if (held := self._scheduler.held) is None:
             return "the callers run in another order"
-        return f"{held.site.describe(held.call.keys)}: held back while the other callers run"
+        return f"{held.site.describe(held.call.keys)}: {self._scheduler.effect}"
 
     def __repr__(self) -> str:
         return f"<Fault {self.number}: {self}>"
@@ -89,7 +98,10 @@ class Fault:
         """Return the block, and whether a crash explains the error that leaves it."""
         assert self._running is not None
         (block, patches), self._running = self._running, None
-        return block, bool(patches.__exit__(*exception or (None, None, None)))
+        is_crash = bool(patches.__exit__(*exception or (None, None, None)))
+        if block.uncontrolled is not None and (not exception or exception[0] is None):
+            block.uncontrolled.require_none()
+        return block, is_crash
 
     def _complete(self, block: Block) -> None:
         """Let everything happen that the round has put off until the end of its block."""
@@ -142,9 +154,15 @@ def each_round(
         fault = Fault(number, script, connect)
         fault._scheduler, fault._keeps_locks = scheduler, crashes
         empty()
-        with running_round(fault._report):
+        with running_round(fault._report, fault._kind):
             yield fault
 
+    if races and active_gevent():
+        raise KitError(
+            "races=True cannot control greenlets, and gevent has patched this process: run the "
+            "test without gevent's patches, or without races=True"
+        )
+    expect_rounds("no fault", "failed calls", *["crashes"] * crashes, *["races"] * races)
     with connect(session=False) as db:
         cluster_id = db.topology.cluster_id
     first, first_order = Script(cluster_id, None), Scheduler(None) if races else None

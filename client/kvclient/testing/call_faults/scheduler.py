@@ -2,7 +2,8 @@
 
 A caller goes on until it finishes or waits. The scheduler then lets all the others reach their next
 call, and chooses the one that was started first. A `Hold` changes this in two ways: its caller is
-preferred at first, and at one of its calls it goes behind all the others.
+preferred at first, and at one of its calls it goes behind all the others. A caller that is to be
+paused first gets its turn, in which it loses its leases.
 
 Invariants:
 - Every order is one that could really happen, so a failure is the application's.
@@ -25,6 +26,8 @@ from kvclient._calls.call_hook import CallKind, ClientCall, OperationsCall
 from kvclient.testing.call_faults.activity import PATIENCE_S, Activity, Runner, current_runner
 from kvclient.testing.call_faults.callers import Caller, Lineage
 from kvclient.testing.call_faults.calls import Site, current_stack
+from kvclient.testing.call_faults.increments import Count
+from kvclient.testing.call_faults.outcomes import PAUSES, Race
 from kvproto.process.real_time import monotonic
 
 _BLOCKED_AFTER_S = 0.25
@@ -41,6 +44,7 @@ class Hold(NamedTuple):
 
     lineage: Lineage
     number: int
+    race: Race = Race.HELD_BACK
 
 
 @dataclass(eq=False)
@@ -50,6 +54,7 @@ class Step:
     Attributes:
         start: Wakes the caller.
         is_locked_out: Returns whether the call would wait for a lock that another caller holds.
+        counts: The results of the call's increments, once it has run.
     """
 
     caller: Caller
@@ -61,6 +66,7 @@ class Step:
     runner: Runner = field(default_factory=current_runner)
     thread: threading.Thread = field(default_factory=threading.current_thread)
     exclusive_until: float = math.inf
+    counts: list[Count] = field(default_factory=list)
 
     @property
     def is_async(self) -> bool:
@@ -80,12 +86,17 @@ class Scheduler:
         hold: The call to hold back, if any.
         counts: The number of calls of each caller, without repetitions.
         held: The call that has been held back.
+        effect: What has happened to that call, for the report.
+        further_races: The other races that this call can have.
     """
 
     def __init__(self, hold: Hold | None) -> None:
         self.counts = Counter[Caller]()
         self.held: Step | None = None
         self.hold = hold
+        self.effect = "held back while the other callers run"
+        self.further_races: set[Race] = set()
+        self._started_before_hold = 0
         self._changed = threading.Condition()
         self._version = 0
         """Counts the events after which callers may move again."""
@@ -101,6 +112,11 @@ class Scheduler:
         """The calls of each caller since its last plain write."""
         self._activity: Activity | None = None
         """None while no block runs."""
+
+    @property
+    def race(self) -> Race:
+        """What happens to the held call."""
+        return self.hold.race if self.hold else Race.HELD_BACK
 
     @property
     def has_reached_hold(self) -> bool:
@@ -131,13 +147,30 @@ class Scheduler:
             self._activity.ignore(step.waiter)  # The scheduler knows what it is waiting for.
             self._waiting.append(step)
             caller = step.caller
-            if self._is_repetition(step) or self._is_to_hold(step):
+            if self._is_repetition(step) or (self._is_to_hold(step) and self.race not in PAUSES):
                 self._setbacks[caller] = next(self._setback_numbers)
             elif self._latest == (caller, caller.children.total()) and not (
                 self._exclusive_s() or step.is_locked_out()
             ):
                 self._start(step)
             self._note_change()
+
+    def pause(self, step: Step) -> None:
+        """Take the turn from a running call, and start it again after the other callers."""
+        with self._changed:
+            if self._activity is None:
+                step.start()
+                return
+            self._running.remove(step)
+            self._waiting.append(step)
+            self._setbacks[step.caller] = next(self._setback_numbers)
+            self._note_change()
+
+    def rivals(self) -> list[Step]:
+        """Return the calls that have overtaken the held one, and then those that are waiting."""
+        with self._changed:
+            steps = [*self._started[self._started_before_hold :], *self._waiting]
+        return [each for each in steps if each is not self.held]
 
     def leave(self, step: Step) -> None:
         """Note that a call has ended, or that its caller was cancelled."""
@@ -173,8 +206,8 @@ class Scheduler:
 
     def _is_to_hold(self, step: Step) -> bool:
         self.counts[step.caller] += 1
-        if self.hold == (step.caller.lineage, self.counts[step.caller]):
-            self.held = step
+        if self.hold == (step.caller.lineage, self.counts[step.caller], self.race):
+            self.held, self._started_before_hold = step, len(self._started)
         return self.held is step
 
     # ---- choosing the next call ----
@@ -229,11 +262,12 @@ class Scheduler:
         if len(callers) < 2:
             return []
         names = {caller: _name(caller, number) for number, caller in enumerate(callers, 1)}
-        lines = [
-            f"  {names[step.caller]}: {step.site.describe(step.call.keys)}"
-            + " (held back)" * (step is self.held)
-            for step in self._started[:_STEPS_SHOWN]
-        ]
+        lines = []
+        for place, step in enumerate(self._started[:_STEPS_SHOWN]):
+            text = step.site.describe(step.call.keys)
+            if step is self.held:
+                text = "goes on" if step in self._started[:place] else f"{text} ({self.race.label})"
+            lines.append(f"  {names[step.caller]}: {text}")
         more = len(self._started) - _STEPS_SHOWN
         return ["The calls ran in this order:", *lines, *[f"  and {more} more"] * (more > 0)]
 

@@ -50,6 +50,11 @@ def is_client(frame: FrameType) -> bool:
     return package_of(frame) in ("kvclient", "kvproto")
 
 
+def is_kit(frame: FrameType) -> bool:
+    """Return whether a frame belongs to the kit."""
+    return module_of(frame).startswith("kvclient.testing.")
+
+
 def is_application(frame: FrameType) -> bool:
     """Return whether a frame belongs to neither the client nor a library."""
     is_library = package_of(frame) in sys.stdlib_module_names
