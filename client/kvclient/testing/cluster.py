@@ -19,13 +19,14 @@ import asyncio
 import shutil
 import tempfile
 import warnings
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
 from types import TracebackType
 from typing import Self
+from weakref import WeakSet
 
-from kvclient.testing import resetting
+from kvclient.testing import nemesis, resetting, schedule
 from kvclient.testing._cluster.clocks import ClusterClocks
 from kvclient.testing._cluster.processes import READY_S, ClusterProcesses
 from kvclient.testing.awaitables import awaitable
@@ -129,6 +130,8 @@ class Cluster(ClusterClocks, ClusterProcesses):
         self._ports: Ports | None = None
         self._routes: Routes | None = None
         self._faults = NodeFaults(self._nodes)
+        self._schedules = WeakSet[Generator[int, None, None]]()
+        """The loops of `during`. One that the test has dropped ends by itself."""
 
     # ---- lifecycle ----
 
@@ -213,6 +216,7 @@ class Cluster(ClusterClocks, ClusterProcesses):
         Raises:
             KitError: A node did not exit after SIGKILL.
         """
+        self._end_schedules()  # They would start nodes again.
         for node in self._nodes.values():
             node.strike()  # signal all nodes before waiting for any
         try:
@@ -225,6 +229,10 @@ class Cluster(ClusterClocks, ClusterProcesses):
         """Keep the cluster's directory after `close`, so that it can be inspected."""
         self._given = self.directory
         self._relay.own(None)
+
+    def _end_schedules(self) -> None:
+        for loop in [*self._schedules]:
+            loop.close()
 
     def _release(self) -> None:
         self._restore_certs()
@@ -249,6 +257,14 @@ class Cluster(ClusterClocks, ClusterProcesses):
             for peer in (files[other] for other in files if other != name):
                 words += ["--peer", f"{peer.id}={self._relay.open((name, peer.id), peer.port)}"]
         return [*self._command, *words]
+
+    def _problems(self) -> list[tuple[str, str]]:
+        """Return the titles and texts of the sections for the report of a failed test."""
+        nodes = self._nodes.items()
+        sections = [(f"log of {name}", text) for name, node in nodes if (text := node.problems())]
+        if self._given is not None:
+            sections.append(("full logs", "\n".join(str(node.files.log) for _, node in nodes)))
+        return sections
 
     # ---- reuse ----
 
@@ -278,6 +294,7 @@ class Cluster(ClusterClocks, ClusterProcesses):
         Raises:
             KitError: A node exits, or is not ready in time.
         """
+        self._end_schedules()
         self._undo_network_faults()
         for name in self.running:
             self.resume(name)
@@ -295,6 +312,22 @@ class Cluster(ClusterClocks, ClusterProcesses):
         """
         resetting.empty(responsive(self._nodes))
 
+    def during(self, faults: Sequence[schedule.Fault]) -> Iterator[int]:
+        """Yield 0, 1, 2 and so on, while a background thread injects the faults of a schedule.
+
+        The loop ends when the last fault has been undone. Leaving it early undoes all faults.
+
+        Args:
+            faults: The schedule, as from `kvclient.testing.schedule.by_chance`. Its times count
+                from the start of the loop. It must not change the cluster's topology.
+
+        Raises:
+            KitError: The schedule is empty or changes the topology, or a fault could not be
+                injected or undone.
+        """
+        self._schedules.add(loop := nemesis.count_during(self, faults))
+        return loop
+
     def each_fault(
         self, *, only: int | None = None, crashes: bool = False, races: bool = False
     ) -> Iterator[Fault]:
@@ -308,10 +341,13 @@ class Cluster(ClusterClocks, ClusterProcesses):
             crashes: Whether further rounds end the block before each write and after the last, as
                 if its process had been killed.
             races: Whether further rounds hold each call back while the block's other threads and
-                tasks run. All rounds then run their calls one at a time, in a repeatable order.
+                tasks run, give concurrent increments the same number, and pause a lock's holder
+                until another caller has taken over. All rounds then run their calls one at a time,
+                in a repeatable order.
 
         Raises:
-            KitError: The block made no call, or a later round lacked the call that was to fail.
+            KitError: The block made no call, a later round lacked the call that was to fail, or
+                `races` cannot control one of the callers.
         """
         return each_round(self.client, self.empty, only, crashes=crashes, races=races)
 

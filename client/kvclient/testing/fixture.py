@@ -11,32 +11,36 @@
 of `Cluster`. `shared_kvcluster` is one cluster per process, which is reset for each test, and which
 KVNODE_URL names from the moment that this plugin is loaded.
 
-Clusters are always cleaned up, and the report of a failed test shows the end of each node's log.
-A node that dies by itself causes a warning, even if the test passes.
+Clusters are always cleaned up, and the report of a failed test shows the nodes' warnings, errors
+and exits. A node that dies by itself causes a warning, even if the test passes.
 """
 
 from __future__ import annotations
 
+import sys
 import tomllib
 from collections.abc import Generator, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 
 from kvclient._base import observers
 from kvclient.testing import open_clients
 from kvclient.testing._url_guard import UrlGuard
-from kvclient.testing.call_faults.reports import naming_the_fault
+from kvclient.testing.call_faults.reports import Rounds, naming_the_fault
 from kvclient.testing.cluster import Cluster
 from kvclient.testing.probes import lacks
 from kvclient.testing.shared import SharedCluster
+from kvproto.process.real_time import monotonic
 from kvproto.text.url import from_environment, read_url
 
 _CLUSTER = pytest.StashKey[Cluster]()
 _SHARED = pytest.StashKey[SharedCluster]()
 _GUARD = pytest.StashKey[UrlGuard]()
 _SETTING = "shared_kvcluster"
-_LOG_TAIL = 4_000
+_ROUNDS = "each_fault"
+"""The property of a test that describes its rounds. Properties also travel from xdist's workers."""
+_PROGRESS_S = 10.0
 _MARKER = "kvcluster(nodes=3, **options): the arguments of Cluster for the kvcluster fixture"
 
 
@@ -132,20 +136,41 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call() -> Generator[None, None, None]:
-    """Add the injected fault to the error of a test that fails in a round of `each_fault`."""
-    with naming_the_fault():
-        return (yield)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+    """Count a test's rounds of `each_fault`, and add the injected fault to its error."""
+    shown_at = monotonic()
+
+    def show_progress(rounds: Rounds) -> None:
+        nonlocal shown_at
+        if monotonic() >= shown_at + _PROGRESS_S:
+            shown_at = monotonic()
+            capture = item.config.pluginmanager.get_plugin("capturemanager")
+            with capture.global_and_fixture_disabled() if capture else nullcontext():
+                # Unlike standard output, this also reaches the terminal from xdist's workers.
+                sys.stderr.write(f"\n{item.nodeid}: {rounds} so far ")
+                sys.stderr.flush()
+
+    with naming_the_fault(show_progress) as rounds:
+        result = yield
+    if rounds.passed:
+        item.user_properties.append((_ROUNDS, str(rounds)))
+    return result
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Say how many rounds of `each_fault` each test has passed."""
+    for report in terminalreporter.stats.get("passed", ()):
+        if rounds := dict(report.user_properties).get(_ROUNDS):
+            terminalreporter.write_line(f"{report.nodeid} passed {rounds}")
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(
     item: pytest.Item,
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Add the end of each node's log to the report of a failed test."""
+    """Add the nodes' warnings, errors and exits to the report of a failed test."""
     report = yield
     cluster = item.stash.get(_CLUSTER, None)
     if report.failed and report.when == "call" and cluster is not None:
-        for name in cluster.ids:
-            report.sections.append((f"log of {name}", cluster.log(name)[-_LOG_TAIL:]))
+        report.sections += cluster._problems()  # noqa: SLF001
     return report

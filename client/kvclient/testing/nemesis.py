@@ -17,12 +17,16 @@ Topology changes run concurrently, in `changing`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass
+from itertools import count, takewhile
 from typing import Literal, Protocol, TypeAlias
 
+from kvclient._transport.loop_thread import RealTimeLoop
 from kvclient.testing.files import STALLED_MS, KitError
-from kvclient.testing.schedule import PARTITIONS, Fault
+from kvclient.testing.schedule import CHANGES, PARTITIONS, Fault
 from kvclient.testing.shapes import Flow, flows_between, flows_cut, groups_of
 
 What: TypeAlias = Literal["begun", "ended", "passed over"]
@@ -228,6 +232,23 @@ class Nemesis:
         finally:
             # Wait for the thread even when cancelled, so that it cannot overlap the next step.
             self._on_event(Event(await acting, fault))
+
+
+def count_during(cluster: Sufferer, faults: Sequence[Fault]) -> Generator[int, None, None]:
+    """Count from 0 while another thread executes a schedule. See `Cluster.during`."""
+    if not faults or any(each.kind in CHANGES for each in faults):
+        raise KitError(f"the schedule needs at least one fault, and none of: {', '.join(CHANGES)}")
+    events: list[Event] = []
+    with closing(RealTimeLoop()) as loop, ThreadPoolExecutor(1, "kvclient nemesis") as thread:
+        task = loop.create_task(Nemesis(cluster, faults, events.append).run())
+        ended = thread.submit(loop.run_until_complete, asyncio.wait([task]))
+        try:
+            yield from takewhile(lambda _: not ended.done(), count())
+        finally:
+            loop.call_soon_threadsafe(task.cancel)  # This undoes the faults if the loop ends early.
+    task.result()
+    if skipped := [str(each.fault) for each in events if each.what == "passed over"]:
+        raise KitError(f"faults were skipped, as their nodes were not up: {', '.join(skipped)}")
 
 
 def is_like(one: Fault, other: Fault) -> bool:

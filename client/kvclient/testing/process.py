@@ -43,6 +43,7 @@ _CATCH_UP_POLL_S = 0.02
 _PAGE_ANSWER_S = 5.0
 """A busy node can take over a second to render its thousands of metrics."""
 _LOG_TAIL = 2_000
+_ROUTINE_LINE = re.compile(r"^\S+ (DEBUG|INFO) .*\n?", re.MULTILINE)
 
 Standing: TypeAlias = Literal["joining", "inside", "leaving", "outside"]
 """A node's membership state, according to the changes that the test has requested."""
@@ -232,6 +233,14 @@ class NodeProcess:
         crashes, self._earlier_crashes = self.unreported_crashes(), []
         self._is_exit_reported |= self._has_crashed
         return crashes
+
+    def problems(self) -> str:
+        """Return the last warnings and errors of the node's log, and how the node has exited."""
+        text = _ROUTINE_LINE.sub("", self.files.log_text())[-2 * _LOG_TAIL :]
+        if (status := self.exit_status) is not None:
+            how = f"was ended by signal {-status}" if status < 0 else f"exited with status {status}"
+            text += f"{self.files.id} {how}{', unexpectedly' * self._has_crashed}\n"
+        return text
 
     def page(self, path: str) -> str:
         """Return the body of the page at `path` on the node's HTTP port.

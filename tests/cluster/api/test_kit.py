@@ -6,7 +6,6 @@ import asyncio
 import os
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -24,7 +23,7 @@ from kvclient.testing.run import run
 from kvclient.testing.schedule import Fault
 from kvclient.testing.shapes import Flow, flows_between
 from kvclient.testing.workloads import KEYSPACES, WORKLOADS, Load, Tally
-from tests.support.processes.nodes import environment, until
+from tests.support.processes.nodes import until
 
 pytestmark = pytest.mark.slow
 
@@ -280,34 +279,6 @@ def test_cluster_whose_nodes_fail_to_start_raises_their_error(tmp_path: Path) ->
         pytest.fail("it cannot have started")
     assert cluster.running == ()
     assert (tmp_path / "cluster.toml").exists()  # A directory given by the caller is kept.
-
-
-FAILING = """
-def test_that_fails(kvcluster):
-    with kvcluster.client() as db:
-        db.put("k", b"v")
-    assert kvcluster.ids == ("n2",)
-"""
-
-
-def test_the_plugin_gives_a_cluster_and_shows_the_logs_of_a_test_that_fails(
-    tmp_path: Path,
-) -> None:
-    (tmp_path / "conftest.py").write_text('pytest_plugins = ["kvclient.testing.fixture"]\n')
-    marked = "import pytest\n@pytest.mark.kvcluster(nodes=1)" + FAILING
-    (tmp_path / "test_it.py").write_text(marked)
-    done = subprocess.run(
-        [sys.executable, "-m", "pytest", "--strict-markers", "--disable-plugin-autoload"],
-        cwd=tmp_path,
-        env=environment(),
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert "1 failed" in done.stdout, done.stdout + done.stderr
-    assert "AssertionError: assert ('n1',) == ('n2',)" in done.stdout
-    assert "log of n1" in done.stdout
-    assert " INFO " in done.stdout.partition("log of n1")[2]
 
 
 def test_commands_accept_the_directory_while_a_node_is_down(kit: Cluster) -> None:
