@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import sys
 import tomllib
+from collections import Counter
 from collections.abc import Generator, Iterator
 from contextlib import nullcontext, suppress
 
@@ -27,7 +28,8 @@ import pytest
 from kvclient._base import observers
 from kvclient.testing import open_clients
 from kvclient.testing._url_guard import UrlGuard
-from kvclient.testing.call_faults.reports import Rounds, naming_the_fault
+from kvclient.testing.call_faults import counts
+from kvclient.testing.call_faults.reports import naming_the_fault
 from kvclient.testing.cluster import Cluster
 from kvclient.testing.probes import lacks
 from kvclient.testing.shared import SharedCluster
@@ -136,24 +138,31 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
-    """Count a test's rounds of `each_fault`, and add the injected fault to its error."""
-    shown_at = monotonic()
+def pytest_runtest_call() -> Generator[None, None, None]:
+    """Add the injected fault to the error of a test that fails in a round of `each_fault`."""
+    with naming_the_fault():
+        return (yield)
 
-    def show_progress(rounds: Rounds) -> None:
+
+@pytest.hookimpl(wrapper=True, specname="pytest_runtest_call")
+def pytest_count_rounds(item: pytest.Item) -> Generator[None, None, None]:
+    """Count a test's rounds of `each_fault`, and show the progress of a long test."""
+    rounds, shown_at = Counter[str](), monotonic()
+
+    def show_progress() -> None:
         nonlocal shown_at
         if monotonic() >= shown_at + _PROGRESS_S:
             shown_at = monotonic()
             capture = item.config.pluginmanager.get_plugin("capturemanager")
             with capture.global_and_fixture_disabled() if capture else nullcontext():
                 # Unlike standard output, this also reaches the terminal from xdist's workers.
-                sys.stderr.write(f"\n{item.nodeid}: {rounds} so far ")
+                sys.stderr.write(f"\n{item.nodeid}: {counts.describe(rounds)} so far ")
                 sys.stderr.flush()
 
-    with naming_the_fault(show_progress) as rounds:
+    with counts.counting(rounds, show_progress):
         result = yield
-    if rounds.passed:
-        item.user_properties.append((_ROUNDS, str(rounds)))
+    if rounds:
+        item.user_properties.append((_ROUNDS, counts.describe(rounds)))
     return result
 
 

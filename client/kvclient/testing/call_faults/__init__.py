@@ -10,7 +10,7 @@
 - `scheduler` runs the calls in a chosen order, and `activity` detects when all callers wait.
   `uncontrolled` notices the callers that it cannot order.
 - `increments` gives concurrent increments the same number.
-- `reports` counts the rounds, and names the round in which a test has failed.
+- `reports` names the round in which a test has failed, and `counts` counts those that pass.
 
 See docs/use/testing.md, Meiklejohn et al., "Service-Level Fault Injection Testing" (2021), and
 Musuvathi and Qadeer, "Iterative Context Bounding for Systematic Testing of Multithreaded Programs"

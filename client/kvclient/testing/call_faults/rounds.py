@@ -9,12 +9,12 @@ from contextlib import ExitStack
 from typing import Any, Self
 
 from kvclient._api.client import Client
-from kvclient.testing.call_faults import plans
+from kvclient.testing.call_faults import counts, plans
 from kvclient.testing.call_faults.async_interceptor import AsyncInterceptor
 from kvclient.testing.call_faults.blocks import Block
 from kvclient.testing.call_faults.interceptor import Interceptor, expire
 from kvclient.testing.call_faults.outcomes import CRASHES, PAUSES
-from kvclient.testing.call_faults.reports import expect_rounds, running_round
+from kvclient.testing.call_faults.reports import running_round
 from kvclient.testing.call_faults.requests import deliver
 from kvclient.testing.call_faults.scheduler import Scheduler
 from kvclient.testing.call_faults.script import Script
@@ -154,15 +154,17 @@ def each_round(
         fault = Fault(number, script, connect)
         fault._scheduler, fault._keeps_locks = scheduler, crashes
         empty()
-        with running_round(fault._report, fault._kind):
+        with running_round(fault._report):
             yield fault
+        counts.add(fault._kind, 1)
 
     if races and active_gevent():
         raise KitError(
             "races=True cannot control greenlets, and gevent has patched this process: run the "
             "test without gevent's patches, or without races=True"
         )
-    expect_rounds("no fault", "failed calls", *["crashes"] * crashes, *["races"] * races)
+    for kind in ("no fault", "failed calls", *["crashes"] * crashes, *["races"] * races):
+        counts.add(kind, 0)
     with connect(session=False) as db:
         cluster_id = db.topology.cluster_id
     first, first_order = Script(cluster_id, None), Scheduler(None) if races else None
