@@ -43,7 +43,8 @@ def append(db, name):
 
 
 async def async_append(db, name, pause_s=0):
-    await asyncio.sleep(pause_s)
+    if pause_s:
+        await asyncio.sleep(pause_s)
     with suppress(KVError):
         await db.put("names", (await db.get("names") or b"") + name)
 
@@ -92,6 +93,16 @@ def test_the_callers_of_any_event_loop_race(kit, db, run, start):
             await start(other, db)
 
     assert results(kit, db, lambda: run(main())) == ALL_ORDERS
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks need Python 3.12")
+def test_eager_tasks_race(kit, db):
+    async def main():
+        async with kit.async_client() as other:
+            asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+            await with_a_task_group(other, db)
+
+    assert results(kit, db, lambda: asyncio.run(main())) == ALL_ORDERS
 
 
 def test_tasks_race_in_an_async_test_under_uvloop(kit, db):
