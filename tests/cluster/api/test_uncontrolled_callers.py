@@ -95,7 +95,7 @@ def test_the_callers_of_any_event_loop_race(kit, db, run, start):
     assert results(kit, db, lambda: run(main())) == ALL_ORDERS
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks need Python 3.12")
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="runs only from Python 3.12 on")
 def test_eager_tasks_race(kit, db):
     async def main():
         async with kit.async_client() as other:

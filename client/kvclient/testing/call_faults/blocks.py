@@ -31,6 +31,10 @@ def _needs_hook() -> bool:
     return bool(_running) or callers.current.get().is_dead
 
 
+def _lock_of(lease: Any) -> tuple[str, Name]:
+    return lease._keyspace, lease._name
+
+
 @dataclass
 class StuckLock:
     """A lock whose release has failed. The kit skips the time that callers would wait for it."""
@@ -81,20 +85,17 @@ class Block(Group):
         """Return whether a call would wait for a lock that one of the block's callers holds."""
         if not (isinstance(call, LeaseCall) and call.kind is CallKind.LOCK and call.lease._wait_s):
             return False
-        return self._holds_lock_of(call)
+        return _lock_of(call.lease) in map(_lock_of, self.held_leases())
 
     def held_leases(self) -> list[Any]:
         """Return the leases that the block's callers hold now."""
         return [lease for lease in dict.fromkeys(self.leases) if lease.remaining]
 
-    def has_successor(self, calls: Iterable[ClientCall]) -> bool:
-        """Return whether one of these calls wants a lock that one of the block's callers holds."""
-        return any(self._holds_lock_of(call) for call in calls if call.kind is CallKind.LOCK)
-
-    def _holds_lock_of(self, call: ClientCall) -> bool:
-        assert isinstance(call, LeaseCall)
-        wanted = call.lease._keyspace, call.lease._name
-        return any((x._keyspace, x._name) == wanted for x in self.held_leases())
+    def has_successor(self, rivals: Iterable[ClientCall]) -> bool:
+        """Return whether one of these calls wants a lock that some other caller has taken."""
+        theirs = [x.lease for x in rivals if isinstance(x, LeaseCall) and x.kind is CallKind.LOCK]
+        held = {_lock_of(lease) for lease in self.held_leases() if lease not in theirs}
+        return not held.isdisjoint(map(_lock_of, theirs))
 
     # ---- crashes ----
 

@@ -22,7 +22,7 @@ from itertools import count, takewhile
 from typing import NamedTuple
 
 from kvclient._calls.async_connection import AsyncConnection
-from kvclient._calls.call_hook import CallKind, ClientCall, OperationsCall
+from kvclient._calls.call_hook import CallKind, ClientCall, LeaseCall, OperationsCall
 from kvclient.testing.call_faults.activity import PATIENCE_S, Activity, Runner, current_runner
 from kvclient.testing.call_faults.callers import Caller, Lineage
 from kvclient.testing.call_faults.calls import Site, current_stack
@@ -95,6 +95,8 @@ class Scheduler:
         self.held: Step | None = None
         self.hold = hold
         self.effect = "held back while the other callers run"
+        if self.race in PAUSES:
+            self.effect = "not paused, because no lock is held"
         self.further_races: set[Race] = set()
         self._started_before_hold = 0
         self._changed = threading.Condition()
@@ -109,7 +111,7 @@ class Scheduler:
         self._setback_numbers = count(1)
         self._seen = Counter[Hashable]()
         self._polled: defaultdict[Caller, set[Hashable]] = defaultdict(set)
-        """The calls of each caller since its last plain write."""
+        """The calls of each caller since its last plain write, or since it has taken a lock."""
         self._activity: Activity | None = None
         """None while no block runs."""
 
@@ -178,6 +180,10 @@ class Scheduler:
             for steps in (self._waiting, self._running):
                 if step in steps:
                     steps.remove(step)
+            call = step.call
+            if isinstance(call, LeaseCall) and call.kind is CallKind.LOCK and call.lease.remaining:
+                # Reading a key again under a lock is no polling, but taking the lock again is.
+                self._polled[step.caller] = {(step.stack, tuple(call.keys))}
             if self._activity is not None:
                 self._activity.note_call(step.runner)
                 self._activity.note_call(step.waiter)
