@@ -17,6 +17,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
+
+DOCS = Path(__file__).resolve().parents[2] / "docs"
 _BLOCK = re.compile(
     r"^(?:<!-- not run: (?P<reason>.+) -->\n+)?```(?P<language>\w*)\n(?P<text>(?s:.*?))^```$",
     re.MULTILINE,
@@ -54,6 +56,14 @@ def file_name(page: str, example: Example) -> str | None:
 def with_ports(text: str, base: int) -> str:
     """Replace the manual's node addresses, 127.0.0.1:7001 and up, by ports from `base` on."""
     return re.sub(r"127\.0\.0\.1:700(\d)", lambda m: f"127.0.0.1:{base + int(m[1]) - 1}", text)
+
+
+def python_blocks(page):
+    """Yield each Python block of a page, with the name of its file or None."""
+    text = (DOCS / page).read_text("utf-8")
+    for example in examples(text):
+        if example.language == "python" and example.reason_not_run is None:
+            yield example, file_name(text, example)
 
 
 def stated_values(code: str) -> dict[int, str]:

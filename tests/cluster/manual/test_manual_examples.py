@@ -20,12 +20,11 @@ import redis
 
 from kvclient import Client
 from kvclient.testing import schedule
-from tests.support.examples import examples, file_name, run_python, with_ports
+from tests.support.examples import DOCS, examples, python_blocks, run_python, with_ports
 from tests.support.processes.nodes import environment
 
 pytestmark = pytest.mark.slow
 
-DOCS = Path(__file__).resolve().parents[3] / "docs"
 SCRIPT_PAGES = [
     "redis/data-types.md",
     "start/installation.md",
@@ -55,14 +54,6 @@ sql = sqlite3.connect(sys.argv[2])
 sql.set_trace_callback(lambda text: "INTO pos" in text and os.kill(os.getpid(), signal.SIGKILL))
 project(kvclient.Client(sys.argv[1]).keyspace("ledger").as_json(), sql)
 """
-
-
-def python_blocks(page):
-    """Yield each Python block of a page, with the name of its file or None."""
-    text = (DOCS / page).read_text("utf-8")
-    for example in examples(text):
-        if example.language == "python" and example.reason_not_run is None:
-            yield example, file_name(text, example)
 
 
 @pytest.mark.parametrize("page", SCRIPT_PAGES)

@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from tests.cluster.manual.test_manual_examples import python_blocks
+from tests.support.examples import python_blocks
 from tests.support.processes.nodes import environment
 
 pytestmark = pytest.mark.slow
