@@ -15,7 +15,7 @@ from kvnode.core.base.codes import WriteKind
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version, covers_all, join
-from kvnode.core.versions.hlc import Timestamp
+from kvnode.core.versions.hlc import Timestamp, timestamp
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.paxos_note import without_paxos_note
 from kvnode.core.versions.record import EncodedChange, compiled, encode, make_version
@@ -126,7 +126,7 @@ class Touch(Operation):
     ) -> WriteOutcome:
         """Return the timestamp of any later write or touch that prevented this TTL update."""
         if (count := merged_count(change, states)) is not None:
-            latest = _expiry_stamp(count)
+            latest = max(_expiry_stamp(count), _passed_expiry(write, now_ms))
             number = b"" if count.ruling_header() is None else TYPED_KEY
             return WriteOutcome(newer=latest if latest > write.timestamp else 0, number=number)
         later = [touched_after(one.versions, change.version, write.timestamp) for one in states]
@@ -154,6 +154,17 @@ def _expiry_stamp(count: CounterState) -> int:
     if (header := count.ruling_header()) is not None:
         return max(header.created, header.touched)
     return max(count.base.stamp, count.base.touched) if count.base else 0
+
+
+def _passed_expiry(write: ClientWrite, now_ms: int) -> int:
+    """Return the watermark of a typed key whose old expiry has passed during a touch, or 0.
+
+    A command may have missed the touch and created the key again, which voids all older touches.
+    """
+    if write.remote is None or type_of(record := write.remote.record) is not COUNTER:
+        return 0
+    header = COUNTER.state_of(record.versions).ruling_header()
+    return timestamp(header.expiry) if header and header.expiry <= now_ms else 0
 
 
 def _have_values_lost(write: ClientWrite, record: Record, now_ms: int) -> bool:

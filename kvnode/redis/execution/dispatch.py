@@ -27,7 +27,7 @@ from kvnode.core.ring.topology import Evict
 from kvnode.redis.execution.admission import admit_command, release
 from kvnode.redis.execution.combining import COMBINED, join_similar, run_combined
 from kvnode.redis.execution.event_rules import observe, order_of_observed
-from kvnode.redis.execution.latch_modes import modes_of_call, pins_of_keys
+from kvnode.redis.execution.latch_modes import modes_of_call, modes_of_keys, pins_of_keys
 from kvnode.redis.execution.observation import Observation
 from kvnode.redis.execution.refusals import reason_for
 from kvnode.redis.execution.resends import may_write
@@ -54,7 +54,7 @@ from kvnode.redis.state.session import Session, Transaction
 from kvnode.redis.state.shared_calls import ALONE
 from kvnode.redis.state.watch import Watch
 from kvnode.redis.values.headers import retire_if_empty
-from kvnode.redis.values.latching import release_latches, take_latches
+from kvnode.redis.values.latching import NeedsKeyAlone, release_latches, take_latches, widen_latches
 from kvnode.redis.values.matches import with_matches
 from kvnode.redis.values.wholes import as_whole, new_moment
 
@@ -466,12 +466,21 @@ def _run_whole(session: Session, call: Call, handler: Handler) -> Steps[Reply]:
     assert call.command is not None
     try:
         admit_command(session, call.command, call.arguments)
+        return (yield from _run_handler(session, call, handler))
+    except NeedsKeyAlone:
+        modes = modes_of_keys(session.keyspace, call.keys, is_read_only=False)
+        yield from widen_latches(session, session.keyspace, modes)
+        return (yield from _run_handler(session, call, handler))
+    finally:
+        release(session.host, whole)
+
+
+def _run_handler(session: Session, call: Call, handler: Handler) -> Steps[Reply]:
+    try:
         reply: Any = handler(session, call.arguments)
         result: Reply = (yield from reply) if type(reply) is GeneratorType else reply
     except WrongType:
         result = yield from _run_again(session, call, handler)
-    finally:
-        release(session.host, whole)
     return result
 
 

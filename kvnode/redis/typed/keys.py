@@ -9,6 +9,7 @@ Invariants:
 - A key's header, with any TTL that the request sets, is acknowledged before a member is written.
 - The timestamp is taken before the header is read. A member that races with a delete or an expiry
   therefore tends to be removed with the key, and not to be left without a header.
+- An expiry does not remove the members of a command that has renewed it.
 """
 
 from __future__ import annotations
@@ -51,6 +52,7 @@ from kvnode.redis.values.headers import (
     member_scan,
     retire,
 )
+from kvnode.redis.values.latching import require_key_alone
 from kvnode.redis.values.rewrites import (
     OnWon,
     Plan,
@@ -340,6 +342,8 @@ class TypedKey:
         if self.has_type:
             yield from self.renew()
             return
+        if self.watermark > self.header.cleared:  # The new header makes the expiry permanent.
+            require_key_alone(self.session, self.key)  # Another command may be renewing it.
         settings = self.session.host.node.topology.keyspace(self.session.keyspace)
         expires_ms = self.now_ms + 1_000 * settings.ttl_s if settings and settings.ttl_s else 0
         header = self.header.create(self.key_type, self.stamp, self.now_ms, expires_ms)
@@ -350,8 +354,21 @@ class TypedKey:
         terms = self.session.terms
         if terms.keep_ttl and (self.header.expiry or terms.expires_ms == NEVER):
             return
-        if self.has_type and (header := self.with_ttl(self.header)) is not None:
-            yield from self._write_header(header)
+        if not self.has_type or (header := self.with_ttl(self.header)) is None:
+            return
+        old_ms = self.header.expiry
+        yield from self._write_header(header)
+        if 0 < old_ms <= self.session.host.wall_ms():
+            yield from self._outlast_expiry(old_ms)
+
+    def _outlast_expiry(self, expires_ms: int) -> Steps[None]:
+        """Protect the command's writes from an expiry that has passed while it was being renewed.
+
+        Another command may have found the key expired, and be raising the watermark for good.
+        """
+        require_key_alone(self.session, self.key)
+        self.stamp_after(expires_ms << LOGICAL_BITS)
+        yield from self._write_header(self.with_ttl(self.header) or self.header)
 
     def with_ttl(self, header: Header) -> Header | None:
         """Return a header with the request's TTL, or None if there is none to write."""

@@ -15,7 +15,7 @@ from typing import TypeVar
 
 from kvnode.core.base.leaf_match import PREFIX_SHIFT
 from kvnode.core.requests.latches.requester import Hold, Wanted
-from kvnode.core.requests.latches.table import READING, Modes
+from kvnode.core.requests.latches.table import EXCLUSIVE, READING, Modes
 from kvnode.core.requests.scan.latched_reads import NESTED_WAIT_MS
 from kvnode.redis.procedures.steps import LatchWait, Steps
 from kvnode.redis.protocol.replies import CommandError
@@ -29,6 +29,22 @@ LATE_WAIT_MS = 2_000
 """How long a script that has written waits for an undeclared key, before it assumes a deadlock and
 goes on without the latch.
 """
+
+
+class NeedsKeyAlone(CommandError):
+    """A command must start again with an exclusive latch. It has written no member."""
+
+    def __init__(self) -> None:
+        super().__init__("the key was expiring, and nothing was changed", "TRYAGAIN")
+
+
+def require_key_alone(session: Session, key: bytes) -> None:
+    """Raise NeedsKeyAlone if a command shares its key's latch, and can take the latch again."""
+    if session.may_block and session.latches.is_alone:
+        name, keyspace = token(session.keyspace, key), session.keyspace
+        modes = [hold.wanted.get(keyspace, {}).get(name) for hold in session.latches.holds]
+        if any(mode not in (None, EXCLUSIVE) for mode in modes):
+            raise NeedsKeyAlone
 
 
 def take_latches(session: Session, wanted: Wanted, *, compares: bool = True) -> Steps[None]:

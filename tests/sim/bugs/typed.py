@@ -20,6 +20,7 @@ from kvnode.redis.isolation import watching
 from kvnode.redis.isolation.queued_keys import QueuedKeys
 from kvnode.redis.procedures.steps import write_all
 from kvnode.redis.typed import sweeps
+from kvnode.redis.typed.keys import TypedKey
 from kvnode.redis.typed.lists import claims, passes
 from kvnode.redis.typed.zsets import repairs, writes
 from kvnode.runtime.clients.validation import Validator
@@ -42,6 +43,12 @@ def _creation_raises_the_watermark():
         return create(self, key_type, stamp, *rest)._replace(cleared=stamp - 1)
 
     return [(Header, "create", clearing)]
+
+
+@mutant("late renewal", breaks="14-member-stays")
+def _ignores_an_expiry_during_its_renewal():
+    """A write keeps its timestamp although its key has expired while the write was renewing it."""
+    return [(TypedKey, "_outlast_expiry", lambda *_: iter(()))]
 
 
 @mutant("last header wins", breaks="14-deleted-stays-deleted")

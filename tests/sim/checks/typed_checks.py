@@ -8,7 +8,7 @@ at timestamps or watermarks. One command *precedes* another if it ended before t
 - 14-deleted-stays-deleted: a read shows no member or increment that precedes an acknowledged
   removal, overwrite, DEL or SET, or an expiry that has passed.
 - 14-member-stays: a read shows every acknowledged member and increment, unless every command that
-  can remove it precedes it.
+  can remove it precedes it. An expiry cannot remove a write that has renewed it.
 - 14-string-stays: a GET returns the value of a SET that all other writes precede.
 
 A plan writes each hash value and each score once. Each increment of a field adds another power of
@@ -218,7 +218,19 @@ class MemberRules:
         if self._can_race(one) and (one.command.agreed_us < ends_us or expiry.outcome != OK):
             return True
         # An expiry that is set too late is a delete.
-        return one.command.began_us <= max(ends_us, expiry.ended_us) + slack_us
+        is_before = one.command.began_us <= max(ends_us, expiry.ended_us) + slack_us
+        return is_before and not self._has_renewed(one.command, expiry)
+
+    def _has_renewed(self, write: Command, expiry: Command) -> bool:
+        """Return whether a write has replaced an expiry, and no node can have missed that."""
+        history, granted = self._history, self._granted
+        return (
+            write.renews
+            and history.precedes(expiry, write, granted)
+            and history.must_see(expiry, write, granted)
+            and history.slack_us(granted) == history.slack_us(frozenset())
+            and not history.may_be_stale(write, granted)
+        )
 
     def _removals(self, one: Added) -> list[Command]:
         """Return the commands that remove a write if they come after it."""

@@ -37,6 +37,8 @@ class Command:
     ended_us: float = inf
     stamped_us: float = inf
     """When the command had its timestamp at the latest, if a script knows that before its end."""
+    renews: bool = False
+    """Whether it is a write that replaces its key's TTL."""
     reply: Any = None
     outcome: str | None = None
 

@@ -43,6 +43,11 @@ def is_member_write(request: Request) -> bool:
     return type(request) is Write and type(request.key) is MemberKey
 
 
+def is_header_write(request: Request) -> bool:
+    """Return whether a request changes a key's own record."""
+    return type(request) is Write and not request.collection
+
+
 class TypedStage(Stage):
     """A cluster with a sloppy keyspace. `nodes` begins with the three replicas of `KEY`.
 
@@ -97,6 +102,18 @@ class TypedStage(Stage):
 
         driver._enqueue = hold
         return held
+
+    def overlap_expiry(self, renewal: tuple[int, str], later: tuple[int, str]) -> None:
+        """Begin a command, and keep back its write of `KEY` until another has met the expiry."""
+        held = self.delay(renewal[0], is_header_write)
+        commands = [self.begin(*renewal)]
+        self.until(lambda: held)
+        self.run(0.4)
+        commands.append(self.begin(*later))
+        self.run(0.1)
+        held[0]()
+        self.until(lambda: all(each.outcome for each in commands))
+        assert [each.outcome for each in commands] == [OK, OK], [*map(str, commands)]
 
     def records(self, node: NodeNumber) -> dict[StorageKey, bytes]:
         """Return the header and the members of `KEY` that a node stores."""

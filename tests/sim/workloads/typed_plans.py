@@ -153,6 +153,23 @@ class _Key:
         for index, (at_us, kind) in enumerate(schedule):
             line = self._command(kind, chance.choice(self._types))
             yield _operation(plan, chance, f"r{self._number}.{index}", at_us, line)
+            if kind == "expire":
+                yield from self._around_expiry(index, at_us + 1_000 * int(line.split()[2]))
+
+    def _around_expiry(self, index: int, ends_us: int) -> Iterator[Operation]:
+        """Sometimes generate a write with a TTL just before an expiry, and another just after."""
+        name = f"r{self._number}.{index}"
+        chance = random.Random(f"{self._plan.seed} renewal {name}")
+        if chance.random() < 0.5 or ends_us > self._plan.safety_us:
+            return
+        usual, self._chance = self._chance, chance
+        label, ttl = chance.choice(self._types), f" TTL {_TTLS_MS[-1]}"
+        options = ttl, chance.choice(("", ttl, f" KEEP_TTL {_TTLS_MS[-2]}"))
+        for side, option, member in zip((-1, 1), options, chance.sample(_MEMBERS, 2), strict=True):
+            self._writes += 1
+            at_us, line = ends_us + side * chance.randrange(3_000), self._add(label, [member])
+            yield _operation(self._plan, chance, f"{name}{side:+}", at_us, line + option)
+        self._chance = usual
 
     def _command(self, kind: str, label: str) -> str:
         chance, key = self._chance, self._key

@@ -1,8 +1,9 @@
 """Sends a plan's Redis commands, has their replies checked, and checks the healed cluster.
 
 An operation of the kind "redis" is a pipeline of commands on a connection of its own. PEXPIRE is
-sent as PEXPIREAT, so that the checker knows the exact time. One of the kind "redis_watch" is a
-watched transaction on its key, which also writes the key in `beside`.
+sent as PEXPIREAT, so that the checker knows the exact time. A single write can end with "TTL ms" or
+"KEEP_TTL ms", which stand for the Python client's arguments. An operation of the kind "redis_watch"
+is a watched transaction on its key, which also writes the key in `beside`.
 
 After healing, these invariants are checked in addition to those of
 tests/sim/checks/typed_checks.py:
@@ -14,6 +15,7 @@ tests/sim/checks/typed_checks.py:
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable, Container
 from functools import partial
@@ -22,6 +24,7 @@ from typing import Any
 from kvnode.core.keys import StorageKey, called
 from kvnode.core.messages.events import NodeNumber
 from kvnode.core.versions.record import DamagedRecord, decode
+from kvnode.redis.state.terms import NO_TERMS, Terms
 from tests.sim.checks.excuses import ALL, Finding, Granted, Rule
 from tests.sim.checks.history import OK
 from tests.sim.checks.story import brief_record
@@ -30,12 +33,13 @@ from tests.sim.checks.typed_history import Command, TypedHistory
 from tests.sim.checks.typed_queues import MOVED, QueueRules, Run, check_order, check_runs, item_of
 from tests.sim.workloads.plan import Operation
 from tests.sim.world.cluster import Cluster
-from tests.sim.world.redis_front import Connection
+from tests.sim.world.redis_front import Connection, ConnectionLost
 
 KINDS = ("redis", "redis_watch")
 HEALING_S = 60
 """The time within which the cleanup job of a healed cluster must reach any one condition."""
 _SECOND_US = 1_000_000
+_TTL_OPTION = re.compile(" (TTL|KEEP_TTL) ")
 _READ_ARGUMENTS = {"zset": " 0 -1 WITHSCORES", "list": " 0 -1"}
 
 
@@ -102,12 +106,20 @@ class TypedWorkloads:
 
     def send(self, node: NodeNumber, *lines: str) -> list[Command]:
         """Send a pipeline on a new connection, and close that after the last reply."""
-        connection = Connection(self._world.hosts[node].redis)
-        commands = [self._record(node, line.split()) for line in lines]
+        write, option, ttl_ms = [*_TTL_OPTION.split(lines[0]), "", ""][:3]
+        commands = [self._record(node, line.split()) for line in (write, *lines[1:])]
+        world, terms, expiry = self._world, NO_TERMS, None
+        if option:
+            expiry = self._record(node, ["PEXPIRE", commands[0].key, ttl_ms])
+            terms = Terms(expires_ms=int(expiry.words[2]), keep_ttl=option == "KEEP_TTL")
+            commands[0].renews = not terms.keep_ttl
+        connection = Connection(self._world.hosts[node].redis, terms)
         if [each.name for each in commands] == ["SADD", "RPUSH"]:
             self._written_before[commands[1].words[2]] = commands[0]
 
         def on_reply(command: Command, reply: Any) -> None:
+            if expiry is not None:  # A write that fails may have stored its TTL.
+                expiry.end(ConnectionLost() if isinstance(reply, Exception) else None, world.now_us)
             self._on_reply(command, reply)
             if command is commands[-1]:
                 connection.hang_up()

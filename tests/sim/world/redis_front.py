@@ -20,6 +20,7 @@ import hiredis
 from kvnode.redis.cluster.keyspaces import KeyspaceChanges
 from kvnode.redis.cluster.neighbours import LinkedNeighbours
 from kvnode.redis.server.service import RedisService
+from kvnode.redis.state.terms import NO_TERMS, Terms
 from tests.sim.world.event_loop import VirtualLoop
 
 if TYPE_CHECKING:
@@ -82,10 +83,13 @@ def _raise_bug(name: str, bug: Exception) -> None:
 
 
 class Connection:
-    """A client's connection to one node. It is also the node's asyncio transport for it."""
+    """A client's connection to one node. It is also the node's asyncio transport for it.
 
-    def __init__(self, front: RedisFront) -> None:
-        self._front = front
+    Its commands run with `terms`, as those of a gRPC request do.
+    """
+
+    def __init__(self, front: RedisFront, terms: Terms = NO_TERMS) -> None:
+        self._front, self._terms = front, terms
         self._reader = hiredis.Reader()
         self._waiting: list[Callable[[Any], None]] = []
         self._protocol: Any = None
@@ -120,8 +124,8 @@ class Connection:
 
     # ---- the transport -------------------------------------------------------------------------
 
-    def set_protocol(self, protocol: asyncio.Protocol) -> None:
-        self._protocol = protocol
+    def set_protocol(self, protocol: Any) -> None:
+        self._protocol, protocol.session.terms = protocol, self._terms
 
     def get_extra_info(self, name: str) -> None:
         return None

@@ -70,6 +70,16 @@ def both_sides_create_the_key():
     return stage
 
 
+@finds("late renewal")
+def key_is_created_again_while_its_renewal_is_in_flight():
+    stage = TypedStage()
+    a, b, _ = stage.nodes
+    stage.call(a, f"SADD {KEY} x TTL 300")
+    stage.overlap_expiry((a, f"SADD {KEY} y TTL 60000"), (b, f"SADD {KEY} z"))
+    stage.call(a, f"SMEMBERS {KEY}")
+    return stage
+
+
 @finds("last header wins")
 def one_side_creates_the_key_after_the_other_has_deleted_it():
     stage = TypedStage(nodes=5)
