@@ -159,7 +159,7 @@ class Increment(Operation):
             vector = vector_of(change[0])
             if not covers_all(decode_pairs(vector, 0, len(vector) // 16, 0), write.seen):
                 return None, b""
-        return change, b"%d" % count.number()
+        return change, b"%d" % int(count.number())
 
     def outcome(
         self, write: ClientWrite, change: Change, states: Sequence[Record], now_ms: int
@@ -168,7 +168,8 @@ class Increment(Operation):
         also return that total's sequence number.
 
         The value includes this increment, also if the counter has expired or was reset on another
-        replica since the increment was applied.
+        replica since the increment was applied. Callers expect an integer, so it omits any fraction
+        that a concurrent write has added.
         """
         count = merged_count(change, states)
         assert count is not None
@@ -179,7 +180,7 @@ class Increment(Operation):
             count = COUNTER.state_of(change.record.versions)
         return WriteOutcome(
             latest=known.number if known is not None and is_overtaken else 0,
-            number=b"%d" % count.number(),
+            number=b"%d" % int(count.number()),
         )
 
     def _added(self, write: ClientWrite, count: CounterState) -> CounterState:

@@ -23,26 +23,27 @@ from kvnode.core.constants import WRITE_ID_BYTES
 from kvnode.core.messages.events import Failure
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.quorums import Quorum, are_met, majority, write_quorums
-from kvnode.core.ring.topology import Consistency, Keyspace, Resolve
+from kvnode.core.ring.topology import Consistency, Keyspace
 from kvnode.core.typed_keys import type_in
 from kvnode.core.versions.hlc import Timestamp
-from kvnode.core.writes.increment import Increment
-from kvnode.redis.procedures.steps import Steps, execute, sleep, write_all
-from kvnode.redis.protocol.arguments import integer_or_none
+from kvnode.core.versions.types.counter import COUNTER, CounterBase
+from kvnode.core.writes.join import Join
+from kvnode.redis.procedures.steps import Steps, as_node, execute, sleep, write_all
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
 from kvnode.redis.state.terms import Attempt
 from kvnode.redis.values import leases
+from kvnode.redis.values.attempts import counter_in, is_counter
 from kvnode.redis.values.headers import retire_if_empty
 from kvnode.redis.values.latching import contended, longest_wait_ms, without_latches
 from kvnode.redis.values.stored import Update, generation_of
-from kvnode.runtime.clients.requests import ConditionalCall, Decision, WriteResult
+from kvnode.runtime.clients.requests import ConditionalCall, Decision, Read, Write, WriteResult
 from kvnode.runtime.clock import now_us
+from kvproto.formats.amounts import amount_in, value_text
 from kvproto.formats.conditional import Action, Condition, ConditionalRequest, Verdict
-from kvproto.formats.expiry import requested_expiry, stored_expiry
+from kvproto.formats.expiry import NEVER, requested_expiry, stored_expiry
 from kvproto.formats.reasons import Reason
 from kvproto.formats.token import partition_of, token
-from kvproto.policy.counter_writers import TOTAL_MAX
 
 _FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 0.002, 0.1
 _READ = ConditionalRequest(Action.READ, is_raw=True)
@@ -346,11 +347,8 @@ def _write(
         consistency=Consistency.GLOBAL,
     )
     seen = seen._replace(value=target.value_in(seen))
-    if (amount := _as_increment(keyspace, seen, update)) is not None:
-        write = write._replace(operation=Increment(b"%d" % amount, update.expires_ms))
-        again = write._replace(operation=Increment(b"0", update.expires_ms))
-    else:
-        write = again = write._replace(write_id=os.urandom(WRITE_ID_BYTES), timestamp=timestamp)
+    write = write._replace(write_id=os.urandom(WRITE_ID_BYTES), timestamp=timestamp)
+    write = yield from _keeping_increments(session, keyspace, write, seen.value)
     partition = partition_of(token(keyspace.name, target.key), topology.partition_bits)
     replicas = topology.current_replicas(partition, keyspace.n)
     acked = {*(yield from execute(write)).acked}
@@ -358,29 +356,46 @@ def _write(
         write_quorums(topology, partition, keyspace, session.scope()), acked
     ):
         # As in a Paxos round, the caller's region gets the write too if it can.
-        yield [again._replace(w=0, consistency="")]
+        yield [write._replace(w=0, consistency="")]
     if are_met(needed := [Quorum(replicas, majority(len(replicas)))], acked):
         return
     # A fallback node was faster than a replica, but the next holder reads only the replicas.
     result: WriteResult | Failure
-    (result,) = yield [again._replace(w=keyspace.n)]
+    (result,) = yield [write._replace(w=keyspace.n)]
     acked.update(() if isinstance(result, Failure) else result.acked)
     if not are_met(needed, acked):
         text = "the write was stored, but a majority of the key's replicas have not confirmed it"
         raise CommandError(text, "UNCERTAIN")
 
 
-def _as_increment(keyspace: Keyspace, seen: Decision, update: Update) -> int | None:
-    """Return the amount that turns a counter into its new value, or None if it needs a put.
+def _keeping_increments(
+    session: Session, keyspace: Keyspace, write: Write, old: bytes | None
+) -> Steps[Write]:
+    """Turn a put of a number over a counter into a write that loses no concurrent increment.
 
-    A put would cancel the increments that arrive between the read and the write, which `GETSET key
-    0` is meant to keep. With an expiry an increment is unsafe, because it could restart the counter
-    from zero.
+    A put would cancel the increments that have arrived since `old` was read, which INCRBYFLOAT and
+    `GETSET key 0` must keep.
     """
-    if seen.value is None or update.stored is None or keyspace.resolve is Resolve.SIBLINGS:
-        return None
-    has_default_ttl = not update.expires_ms and keyspace.ttl_s
-    if stored_expiry(seen.expires_ms) or stored_expiry(update.expires_ms) or has_default_ttl:
-        return None
-    old, new = integer_or_none(seen.value), integer_or_none(update.stored)
-    return None if old is None or new is None or abs(new - old) > TOTAL_MAX else new - old
+    put = write.operation
+    before, after = amount_in(old or b""), amount_in(put.value)
+    if before is None or after is None:
+        return write
+    read = Read(
+        write.keyspace, write.key, write.collection, majority(keyspace.n),
+        consistency=Consistency.GLOBAL, with_versions=True,
+    )  # fmt: skip
+    result = yield from as_node(execute(read))
+    if not is_counter(result) or (now := amount_in(result.value or b"")) is None:
+        return write
+    count, default_ms = (
+        counter_in(result),
+        keyspace.ttl_s and session.now_ms() + 1_000 * keyspace.ttl_s,
+    )
+    base = CounterBase(
+        stamp=max(write.timestamp or 0, count.base.stamp + 1 if count.base else 0),
+        write_id=write.write_id or b"",
+        value=put.value if now == before else value_text(after + now - before),
+        expires_ms=stored_expiry(put.expires_ms or default_ms or NEVER),
+        is_sure=True,
+    )
+    return write._replace(operation=Join.of(COUNTER, count.put(base)), timestamp=base.stamp)

@@ -48,6 +48,7 @@ from kvnode.core.versions.context import (
 )
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context
 from kvnode.core.writes.conditional import Conditional
+from kvnode.core.writes.join import Join
 from kvnode.core.writes.operation import Operation
 from kvnode.runtime.clients.columns import InvalidOperation as InvalidOperation
 from kvnode.runtime.clients.conditional_checks import check_conditional
@@ -214,8 +215,9 @@ class Validator:
             raise InvalidOperation(f"w must be 1 to {keyspace.n}, got {w}")
         if type(operation) is Conditional:
             check_conditional(operation.request, stored_key, value_bytes=self._limits.value_bytes)
-        elif (size := len(operation.value)) > (limit := self._limits.value_bytes):
-            raise InvalidOperation(f"value must be at most {limit:,} bytes, got {size:,}")
+        elif (size := len(operation.value)) > (limit := self._limits.value_bytes):  # noqa: SIM102
+            if type(operation) is not Join:  # Its value is a state that a node has built.
+                raise InvalidOperation(f"value must be at most {limit:,} bytes, got {size:,}")
         if len(write_id) != WRITE_ID_BYTES or not timestamp:
             raise InvalidOperation(
                 f"a write needs a write id of {WRITE_ID_BYTES} bytes (got {len(write_id)}) and "

@@ -50,6 +50,7 @@ from kvnode.core.versions.paxos_note import is_proposal
 from kvnode.core.versions.types import header as headers
 from kvnode.core.versions.types.base import Crdt
 from kvnode.core.versions.types.header import Header, cleared_by
+from kvproto.formats.amounts import Amount, amount_in, value_text
 from kvproto.formats.reasons import ErrorWithReason, Reason
 
 FORMAT = 1
@@ -59,7 +60,6 @@ _PUT = struct.Struct("<Q16sQQI")
 _FOLD = struct.Struct("<Q16sI")
 _TOTAL = struct.Struct("<QQq")
 _total_of: Callable[[WriterTotal], int] = attrgetter("total")
-_DIGITS_MAX = 40
 _DECODED_MAX = 16
 """How many decoded states are cached. One write needs the same two states several times."""
 CLOSED_ID = b"\xff" * 16
@@ -188,13 +188,13 @@ class CounterState(NamedTuple):
             return None if key_type is None else TYPED_MARK + key_type.letter
         base = self.base
         if base is None:
-            return b"%d" % self.number()
+            return value_text(self.number())
         if 0 < base.expires_ms <= now_ms:
             return None
         if not self.has_increments():
             return base.value
-        is_number = base.value is None or _number(base.value) is not None
-        return b"%d" % self.number() if is_number else base.value
+        is_number = base.value is None or amount_in(base.value) is not None
+        return value_text(self.number()) if is_number else base.value
 
     def has_increments(self) -> bool:
         """Return whether the key has been incremented since its last put or delete."""
@@ -219,14 +219,14 @@ class CounterState(NamedTuple):
             write_id = write_id if base.write_id == CLOSED_ID else base.write_id
         return self.put(CounterBase(stamp, write_id, None, expires_ms, is_sure=is_sure))
 
-    def number(self) -> int:
+    def number(self) -> Amount:
         """Return the count: the value of the last put plus all increments since.
 
         A put of something other than a number counts as 0.
         """
         if (base := self.base) is None:
             return self.totals.sum()
-        start = _number(base.value) if base.value else 0
+        start = amount_in(base.value) if base.value else 0
         return (start or 0) + self.totals.sum() - self.cut().sum()
 
     def cut(self) -> WriterTotals:
@@ -254,7 +254,7 @@ class CounterState(NamedTuple):
                 many writers.
         """
         base, totals = self.base, self.totals
-        if base is not None and base.value is not None and _number(base.value) is None:
+        if base is not None and base.value is not None and not self._has_integer(base.value):
             raise NotCountable("the key's value is not an integer")
         if writer < totals.horizon:
             raise NotCountable(WRITER_HAS_ENDED, Reason.WRITER_EXPIRED)
@@ -271,6 +271,10 @@ class CounterState(NamedTuple):
             return self
         totals = WriterTotals({**totals.of, writer: total}, totals.horizon, totals.folded)
         return CounterState(base, totals, self.header)
+
+    def _has_integer(self, start: bytes) -> bool:
+        """Return whether the key's value is an integer, given that of its last put."""
+        return type(amount_in(start)) is int or type(amount_in(self.value(0) or b"")) is int
 
     def put(self, base: CounterBase) -> CounterState:
         """Return the state after a put or delete that resets all increments in this state."""
@@ -412,12 +416,6 @@ def _unpack(data: bytes, at: int) -> tuple[WriterTotals, int]:
     end = at + count * _TOTAL.size
     of = {entry[0]: WriterTotal(*entry[1:]) for entry in _TOTAL.iter_unpack(data[at:end])}
     return WriterTotals(of, horizon, int.from_bytes(folded, "little", signed=True)), end
-
-
-def _number(value: bytes) -> int | None:
-    """Parse a decimal integer, or return None if the value is not one."""
-    digits = value[1:] if value[:1] in (b"-", b"+") else value
-    return int(value) if digits.isdigit() and len(digits) <= _DIGITS_MAX else None
 
 
 class Counter(Crdt[CounterState]):
