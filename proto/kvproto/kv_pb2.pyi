@@ -2328,7 +2328,9 @@ class Attempt(_message.Message):
     began: _builtins.int
     """With `call_id`: a hybrid timestamp from before the first attempt."""
     increment_id: _builtins.bytes
-    """For HINCRBY: the writer's id and sequence number, and the sum of its increments of the field including this one."""
+    """For HINCRBY: the writer's id and sequence number, and the sum of its increments of the field including this one.
+    HINCRBYFLOAT takes the id alone, if the responses have `recognises_takes`. Without an id, it is a conditional write.
+    """
     total: _builtins.int
     failed_at: _builtins.int
     """With `call_id`, if the call has failed and is being resolved: a hybrid timestamp at or after the end of all its

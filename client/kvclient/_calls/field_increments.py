@@ -1,6 +1,7 @@
 """Sends the increments of hashes' fields, which `kvclient._routing.increments` queues.
 
 A request has the client's running total for the field, and can therefore be repeated at any node.
+For a float it has only the write id, because the amount depends on how the node rounds the sum.
 
 Invariant: after a request has failed, the field gets a new writer id. The next total would
 otherwise revive an uncertain increment, even after its caller has removed the field.
@@ -16,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvclient._base.key_names import Entry
 from kvclient._base.ttl import TTL
-from kvclient._calls.commands import request_of, set_lifetime
+from kvclient._calls.commands import argument_bytes, request_of, set_lifetime
 from kvclient._calls.pipeline import Pipeline
 from kvclient._calls.validation import ttl_milliseconds
 from kvclient._routing.increments import Carrier, Increment
@@ -27,7 +28,9 @@ from kvproto.policy.command_retries import CALL_ID_BYTES
 
 if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection
+    from kvclient._transport.command_streams import CommandStream
 
+_BY_FLOAT = b"HINCRBYFLOAT"
 _AMOUNT_BITS = 32
 """A larger increment is sent alone, so that no sum hides an overflow."""
 _GRACE_S = 0.005
@@ -35,7 +38,7 @@ _GRACE_S = 0.005
 
 
 class FieldIncrement(Pipeline):
-    """One caller's HINCRBY, whose amount is at most `TOTAL_MAX`. A carrier is sent for it."""
+    """One caller's HINCRBYFLOAT, or HINCRBY of at most `TOTAL_MAX`. A carrier is sent for it."""
 
     def __init__(self, request: pb.CommandsRequest, ttl: TTL) -> None:
         super().__init__(request, repeat_writes=True)
@@ -44,11 +47,11 @@ class FieldIncrement(Pipeline):
         self._increment = self._new_increment()
 
     def _new_increment(self) -> Increment:
-        _, key, field, by = self.request.commands[0].arguments
-        name = Entry(key, field)
-        increment = Increment(self.request.keyspace, name, int(by), ttl_ms=self._ttl_ms)
-        increment.group = self.request.keep_ttl  # That of a plain counter is None.
-        increment.is_alone = increment.by.bit_length() > _AMOUNT_BITS
+        command, key, field, by = self.request.commands[0].arguments
+        name, amount = Entry(key, field), 0 if command == _BY_FLOAT else int(by)
+        increment = Increment(self.request.keyspace, name, amount, ttl_ms=self._ttl_ms)
+        increment.group = command, self.request.keep_ttl
+        increment.is_alone = command == _BY_FLOAT or amount.bit_length() > _AMOUNT_BITS
         return increment
 
     @property
@@ -64,7 +67,7 @@ class FieldIncrement(Pipeline):
         return self._increment.carried is not None
 
     async def run(self, cluster: ClusterConnection, timeout_s: float) -> list[Any]:
-        """Return the field's new number, or the KVError, as the only element of a list."""
+        """Return the field's new value, or the KVError, as the only element of a list."""
         loop = asyncio.get_running_loop()
         if self.may_have_applied:
             increment = self._increment.resumed()
@@ -84,7 +87,7 @@ class FieldIncrement(Pipeline):
             why = WAS_CLOSED if cluster.is_closed else "timed out waiting for a response"
             error = Uncertain if self.may_have_applied else Unavailable
             return self.conclude(cluster, [error(why)])
-        return [int(increment.shown) if increment.error is None else deepcopy(increment.error)]
+        return [increment.shown if increment.error is None else deepcopy(increment.error)]
 
 
 class _FieldSender:
@@ -117,7 +120,7 @@ class _FieldSender:
         if isinstance(result := task.result()[0], KVError):
             carrier.error = result
         else:
-            carrier.shown = b"%d" % result
+            carrier.shown = argument_bytes(result)
         # A node of an earlier release ignores the total, and counts the amount as its own.
         carrier.ends_total = bool(carrier.error) or not request.request.attempt.increment_id
         carrier.waiter.set_result(carrier)
@@ -128,7 +131,10 @@ class _Total(Pipeline):
     """The request that stores a writer's new total."""
 
     def __init__(self, carrier: Carrier, call: pb.CommandsRequest) -> None:
-        request = request_of(carrier.keyspace, [("HINCRBY", *carrier.key, carrier.added)])
+        command, key, field, by = call.commands[0].arguments
+        self._is_float, self._has_total = command == _BY_FLOAT, True
+        amount = by if self._is_float else carrier.added
+        request = request_of(carrier.keyspace, [(command, key, field, amount)])
         set_lifetime(request, carrier.ttl_ms)
         request.keep_ttl = call.keep_ttl
         super().__init__(request, repeat_writes=True)
@@ -136,6 +142,14 @@ class _Total(Pipeline):
         self._write_id, self._total = carrier.write_id, int(carrier.value or 0)
         self.task: asyncio.Task[list[Any]] | None = None
 
+    async def _send(
+        self, cluster: ClusterConnection, stream: CommandStream, deadline: float
+    ) -> list[Any]:
+        if self._is_float and not self.may_have_applied:  # Older nodes make a conditional write.
+            self._has_total = stream.recognises_takes
+        return await super()._send(cluster, stream, deadline)
+
     def _describe(self, attempt: pb.Attempt, began: int) -> None:
         super()._describe(attempt, began)
-        attempt.increment_id, attempt.total = self._write_id, self._total
+        if self._has_total:
+            attempt.increment_id, attempt.total = self._write_id, self._total

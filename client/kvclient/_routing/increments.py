@@ -232,7 +232,8 @@ class IncrementQueue:
     def _submit(
         self, writer: CounterWriter[Increment], leaving: PendingIncrement[Increment], now: float
     ) -> None:
-        carrier, later = _carrier_of(leaving), leaving.added
+        carrier = _carrier_of(leaving)
+        later = carrier.added
         carrier.waiter = _CarrierWaiter(self._on_finished, writer)
         for increment in leaving.riders:
             later -= increment.by
@@ -287,14 +288,14 @@ def _carrier_of(leaving: PendingIncrement[Increment]) -> Carrier:
     first = leaving.riders[0]
     carrier = Carrier(first.keyspace, first.key, COUNTER_TOTAL, value=leaving.value)
     carrier.write_id, carrier.generation = leaving.write_id, first.generation
-    carrier.session, carrier.ttl_ms, carrier.added = first.session, first.ttl_ms, leaving.added
+    carrier.session, carrier.ttl_ms, carrier.added = first.session, first.ttl_ms, int(leaving.added)
     carrier.ends_total, carrier.original, carrier.request = False, None, None
     return carrier
 
 
 def _own_number(carrier: Carrier, later: int) -> bytes:
     """Return the number that an increment would have got if those in its write had taken turns."""
-    return carrier.shown and b"%d" % (int(carrier.shown) - later)
+    return b"%d" % (int(carrier.shown) - later) if later and carrier.shown else carrier.shown
 
 
 def _longest(lifetimes: Iterable[Lifetime], wall_ms: int) -> Lifetime:

@@ -124,6 +124,8 @@ class FeatureLevel(IntEnum):
     PLACED_PUSHES = V0_8
     """Stores items at positions that the calling node has chosen (kvnode.redis.typed.lists.pushes).
     """
+    FRACTIONS = V0_8
+    """Reads counters whose totals have fractions (kvnode.core.versions.types.counter)."""
     KEPT_TTLS = V0_8
     """Applies a request's `keep_ttl` at a key's home (kvnode.redis.state.terms)."""
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
+from fractions import Fraction
 
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX, COUNTER_WRITERS_KEPT, EXPIRES_MS_MAX
 from kvnode.core.keys import is_member
@@ -41,6 +42,7 @@ from kvnode.core.writes.operation import (
     Site,
     WriteOutcome,
 )
+from kvproto.formats.amounts import Amount
 from kvproto.formats.reasons import Reason
 from kvproto.policy.counter_writers import writer_end_ms
 
@@ -89,6 +91,11 @@ class Increment(Operation):
 
     reveals_value = True
     feature, feature_name = FeatureLevel.COUNTERS, "counters and touches"
+
+    @property
+    def amount(self) -> Amount:
+        """The number in `value`. Only a node sends a fraction, and only for a hash's field."""
+        return Fraction(self.value.decode()) if b"." in self.value else int(self.value)
 
     def suspect(self, write_id: bytes) -> None:
         """Set `suspect_writer`, unless this is the writer's first increment."""
@@ -175,7 +182,7 @@ class Increment(Operation):
         assert count is not None
         writer, number = _split(write.write_id)
         known = count.totals.of.get(writer)
-        is_overtaken = known is not None and known != (number, int(self.value))
+        is_overtaken = known is not None and known != (number, self.amount)
         if (reset := count.cut().of.get(writer)) is not None and reset.number >= number:
             count = COUNTER.state_of(change.record.versions)
         return WriteOutcome(
@@ -186,7 +193,7 @@ class Increment(Operation):
     def _added(self, write: ClientWrite, count: CounterState) -> CounterState:
         writer, number = _split(write.write_id)
         try:
-            return count.add(writer, WriterTotal(number, int(self.value)))
+            return count.add(writer, WriterTotal(number, self.amount))
         except NotCountable as exc:
             raise InvalidWrite(str(exc), exc.reason) from exc
 

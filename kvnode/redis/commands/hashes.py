@@ -1,6 +1,6 @@
 """The commands on hashes. A field is named by its id and then itself, and its value is as given.
 
-A field that HINCRBY has changed is a counter. It has the timestamp at which it began to count, so
+A field that has been incremented is a counter. It has the timestamp at which it began to count, so
 an increment that races with the deletion of its hash cannot bring the old count back.
 """
 
@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvnode.core.constants import KEY_BYTES_MAX
+from kvnode.core.messages.events import GetResult
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.typed_keys import MEMBER_MARK, KeyType
 from kvnode.core.writes.counters import restart_id
 from kvnode.redis.execution.table import (
@@ -154,16 +156,21 @@ def hincrby(session: Session, arguments: list[bytes]) -> Steps[Reply]:
             return amount  # Somebody has removed the field since.
     elif member is not None:
         increments.require_room(integer(member.value, increments.FIELD_IS_NO_INTEGER), amount)
+    target = yield from _prepare_count(key, name, result)
+    if total is not None:
+        return (yield from increments.store_total(session, target, total))
+    return (yield from increments.add(session, target, amount))
+
+
+def _prepare_count(key: TypedKey, name: bytes, result: GetResult) -> Steps[Target]:
+    """Make a field ready for an increment, given the result of reading it."""
     yield from key.create()
     # Until a deleted hash is swept, a delayed HINCRBY can still create the field with a timestamp
     # from before the deletion. That would hide this increment, so an absent field is reset too.
     may_be_old = result.timestamp > 0 or key.watermark > key.header.swept
     if may_be_old and result.timestamp <= key.watermark:
         yield from restart_field(key, name)
-    target = Target(key.key, member_key(name), stamp=key.stamp)
-    if total is not None:
-        return (yield from increments.store_total(session, target, total))
-    return (yield from increments.add(session, target, amount))
+    return Target(key.key, member_key(name), stamp=key.stamp)
 
 
 def restart_field(key: TypedKey, name: bytes) -> Steps[None]:
@@ -183,33 +190,72 @@ def restart_field(key: TypedKey, name: bytes) -> Steps[None]:
 
 
 @command(
-    "HINCRBYFLOAT", 4, keys=ONE_KEY, roles=READS_AND_WRITES, availability=Availability.MAJORITY,
-    differences="It is a conditional write, because counters hold only integers. The digits are "
-    "those of Redis on x86-64.",
+    "HINCRBYFLOAT", 4, keys=ONE_KEY, roles=READS_AND_WRITES, availability=Availability.COUNTER,
+    differences="The field is a counter, as with HINCRBY. The digits are those of Redis on x86-64. "
+    "It needs a majority if the field has an exponent, or over 40 digits or 17 decimals, or if "
+    "the increment is 2^62 or more.",
 )  # fmt: skip
 def hincrbyfloat(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Add a decimal number to a field of a hash, and return the field's new value."""
-    if floats.parse(arguments[3]) is None:
+    if floats.parse(by := arguments[3]) is None:
         raise CommandError("value is NaN or Infinity")
-    key, total = TypedKey(session, arguments[1], KeyType.HASH, writes=True), b""
-    name = field_name(arguments[2])
+    key, name = TypedKey(session, arguments[1], KeyType.HASH, writes=True), field_name(arguments[2])
     key.require_storable(name, b"")
-    yield from key.open()
+    attempt, node = session.terms.identified, session.host.node
+    total = None if attempt is None else attempt.total
+    (result,) = yield from key.open_with(key.reads([name], with_versions=total is not None))
+    member = key.member_in(name, result)
+    if attempt is not None and total is None:  # Only receipts can recognise its retries.
+        return (yield from _rewrite_float(key, name, by))
+    total = total and increments.stored_total(result, total)
+    if total is not None and increments.has_counted(result, total):
+        if member is None:
+            return _float_sum(None, by)  # Somebody has removed the field since.
+        yield from increments.store_total(
+            session, (yield from _prepare_count(key, name, result)), total
+        )
+        return member.value
+    # The counter gets the exact difference, so that it shows the sum as Redis has rounded it.
+    new = _float_sum(old := b"0" if member is None else member.value, by)
+    amount = increments.difference(old, new)
+    if amount is None or node.peer_levels.unconfirmed(
+        FeatureLevel.FRACTIONS, node.topology.members
+    ):
+        if total is not None:
+            raise CommandError("the field cannot count this increment, so omit the increment id")
+        return (yield from _rewrite_float(key, name, by))
+    target = yield from _prepare_count(key, name, result)
+    if total is None:
+        yield from increments.add_fraction(session, target, amount)
+    else:
+        yield from increments.store_total(
+            session, target, total._replace(amount=total.amount + amount)
+        )
+    return new
+
+
+def _rewrite_float(key: TypedKey, name: bytes, by: bytes) -> Steps[bytes]:
+    """Add to a field by a conditional write, where a counter cannot, and return the sum."""
+    new = b""
 
     def plan(stored: bytes | None) -> Steps[Update | None]:
-        nonlocal total
-        try:
-            floats.parse(current := b"0" if stored is None else stored)
-        except CommandError:
-            raise CommandError("hash value is not a float") from None
-        total = floats.add(current, arguments[3])
+        nonlocal new
+        new = _float_sum(stored, by)
         yield from key.create()
-        return Update(total, NEVER)
+        return Update(new, NEVER)
 
     if earlier := (yield from key.earlier_rewrite(name, is_increment=True)):
-        return earlier[0] or floats.add(b"0", arguments[3])
+        return earlier[0] or _float_sum(None, by)
     yield from key.rewrite(name, plan)
-    return total
+    return new
+
+
+def _float_sum(stored: bytes | None, by: bytes) -> bytes:
+    try:
+        floats.parse(current := b"0" if stored is None else stored)
+    except CommandError:
+        raise CommandError("hash value is not a float") from None
+    return floats.add(current, by)
 
 
 # ---- reads -----------------------------------------------------------------------------------

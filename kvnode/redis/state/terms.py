@@ -9,6 +9,8 @@ from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from kvproto.formats.amounts import Amount
+
 
 @dataclass(slots=True)
 class Allowance:
@@ -24,7 +26,7 @@ class Total(NamedTuple):
     """A client's running total of its increments of a field (kvproto.policy.counter_writers)."""
 
     write_id: bytes
-    amount: int
+    amount: Amount
 
 
 class HeldClaims(NamedTuple):

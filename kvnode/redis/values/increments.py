@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from fractions import Fraction
 from typing import Final
 
 from kvnode.core.messages.events import ErrorCode, Failure, GetResult, Outcome
@@ -18,10 +19,11 @@ from kvnode.redis.values.attempts import counter_in
 from kvnode.redis.values.latching import widen_latches
 from kvnode.redis.values.rewrites import Target
 from kvnode.runtime.clients.requests import Read, Write, WriteResult
+from kvproto.formats.amounts import Amount, amount_in, amount_text
 from kvproto.formats.expiry import NEVER
 from kvproto.formats.reasons import Reason
 from kvproto.formats.token import token
-from kvproto.policy.counter_writers import TOTAL_MAX
+from kvproto.policy.counter_writers import TOTAL_MAX, is_in_range
 
 FIELD_IS_NO_INTEGER: Final = "hash value is not an integer"
 _OVERFLOW = "increment or decrement would overflow"
@@ -73,12 +75,37 @@ def has_counted(read: GetResult, total: Total) -> bool:
         CommandError: It lacks the client's previous total, as after a flush or a rollback. The new
             one would add those increments again.
     """
-    writer, number = int.from_bytes(total.write_id[:8]), int.from_bytes(total.write_id[8:])
-    known = counter_in(read).totals.of.get(writer, WriterTotal(0, 0))
+    known, number = _known_total(read, total), int.from_bytes(total.write_id[8:])
     if known.number != number - 1 and known != (number, total.amount):
         text = "the field does not have this client's previous total; retry with a new writer id"
         raise CommandError(text, reason=Reason.WRITER_EXPIRED)
     return known.number == number
+
+
+def stored_total(read: GetResult, total: Total) -> Total:
+    """Return a client's total with the amount that a counter has for that client."""
+    return total._replace(amount=Fraction(_known_total(read, total).total))
+
+
+def _known_total(read: GetResult, total: Total) -> WriterTotal:
+    return counter_in(read).totals.of.get(int.from_bytes(total.write_id[:8]), WriterTotal(0, 0))
+
+
+def difference(old: bytes, new: bytes) -> Fraction | None:
+    """Return the increment that turns one number into another, or None if a counter cannot."""
+    before, after = amount_in(old), amount_in(new)
+    if before is None or after is None or not is_in_range(after - before):
+        return None
+    return Fraction(after - before)
+
+
+def add_fraction(session: Session, target: Target, amount: Fraction) -> Steps[None]:
+    """Add the result of `difference` to a field, with this node as the writer.
+
+    Raises:
+        CommandError: The write failed.
+    """
+    yield from execute(_increment(session, target, amount))
 
 
 def store_total(session: Session, target: Target, total: Total) -> Steps[int]:
@@ -98,11 +125,11 @@ def require_room(number: int, amount: int) -> None:
         raise CommandError(_OVERFLOW)
 
 
-def _increment(session: Session, target: Target, amount: int) -> Write:
+def _increment(session: Session, target: Target, amount: Amount) -> Write:
     if target.member:  # Only the header of a hash takes the keyspace's default TTL.
-        operation = Increment(b"%d" % amount, NEVER)
+        operation = Increment(amount_text(amount), NEVER)
         return Write(session.keyspace, target.member, operation, target.key, timestamp=target.stamp)
-    return Write(session.keyspace, target.key, Increment(b"%d" % amount))
+    return Write(session.keyspace, target.key, Increment(amount_text(amount)))
 
 
 def _add_checked(session: Session, target: Target, amount: int) -> Steps[int]:

@@ -387,10 +387,8 @@ def _keeping_increments(
     result = yield from as_node(execute(read))
     if not is_counter(result) or (now := amount_in(result.value or b"")) is None:
         return write
-    count, default_ms = (
-        counter_in(result),
-        keyspace.ttl_s and session.now_ms() + 1_000 * keyspace.ttl_s,
-    )
+    count = counter_in(result)
+    default_ms = keyspace.ttl_s and session.now_ms() + 1_000 * keyspace.ttl_s
     base = CounterBase(
         stamp=max(write.timestamp or 0, count.base.stamp + 1 if count.base else 0),
         write_id=write.write_id or b"",

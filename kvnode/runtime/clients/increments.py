@@ -24,6 +24,7 @@ from kvnode.core.writes.increment import Increment
 from kvnode.runtime.clients.batches import Submitter
 from kvnode.runtime.clients.requests import Caller
 from kvnode.runtime.clock import now_us
+from kvproto.formats.amounts import Amount
 from kvproto.formats.traces import Trace
 from kvproto.policy.counter_writers import CounterWriter, CounterWriters, PendingIncrement
 
@@ -45,7 +46,7 @@ class _Waiter(NamedTuple):
     """One caller's increment."""
 
     write: ClientWrite
-    amount: int
+    amount: Amount
     requester: Requester
 
 
@@ -70,7 +71,8 @@ class IncrementCombiner:
         writers = []
         for write in writes:
             # Each scope has its own writer, so a local increment never waits for a global one.
-            writer, amount = self._writers.of((write.key, write.scope)), int(write.operation.value)
+            assert isinstance(write.operation, Increment)
+            writer, amount = self._writers.of((write.key, write.scope)), write.operation.amount
             writer.waiting.append((amount, _Waiter(write, amount, requester)))
             writers.append(writer)
         self._send(self._next_writes(writers))
@@ -158,5 +160,7 @@ def _answer(waiters: Sequence[_Waiter], result: Result) -> None:
     number = int(total) - sum([waiter.amount for waiter in waiters])
     for waiter in waiters:
         number += waiter.amount
-        own = PutResult(waiter.write.id, context, acked, newer, latest, b"%d" % number, is_weak)
+        own = PutResult(
+            waiter.write.id, context, acked, newer, latest, b"%d" % int(number), is_weak
+        )
         waiter.requester.on_results((own,))

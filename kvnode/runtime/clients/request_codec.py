@@ -54,12 +54,12 @@ from kvproto.formats.reasons import Reason
 from kvproto.formats.released_texts import Carrier, decode_reason, encode_message
 from kvproto.policy.counter_writers import is_total
 
+_NO_TOTAL = "an increment request's value must be the client's running total, as a decimal integer"
+
 
 def _increment(value: bytes, expires_ms: int) -> Increment:
     if not is_total(value):
-        raise InvalidOperation(
-            "an increment request's value must be the client's running total, as a decimal integer"
-        )
+        raise InvalidOperation(_NO_TOTAL)
     return Increment(value, expires_ms)
 
 
@@ -211,6 +211,8 @@ def decode_puts(
                 raise InvalidOperation(f"a write cannot combine the flags {flags & _WRITE_FLAGS}")
             if is_forwarded and collection:
                 key = MemberKey(key)
+            elif build is _increment and b"." in value:  # Only the fields of hashes have fractions.
+                raise InvalidOperation(_NO_TOTAL)
             elif build is _join and not is_forwarded:
                 raise InvalidOperation(
                     f"flags {flags} are reserved for nodes", reason=Reason.UNSUPPORTED_FLAGS

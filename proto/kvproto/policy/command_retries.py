@@ -52,14 +52,14 @@ def is_idempotent(arguments: Sequence[bytes]) -> bool:
 def takes_call_id(commands: Sequence[Sequence[bytes]], *, has_total: bool = False) -> bool:
     """Return whether a request has exactly one write, and a retry can recognise its effect.
 
-    HINCRBY needs its client's running total for that, which no other command takes.
+    HINCRBY needs its client's running total for that, which only HINCRBYFLOAT takes too.
     """
     writes = [each for each in commands if each[0].upper() not in READS]
     if len(writes) != 1:
         return False
     name, count = writes[0][0].upper(), len(writes[0])
     if has_total or name == b"HINCRBY":
-        return has_total and name == b"HINCRBY"
+        return has_total and name in (b"HINCRBY", b"HINCRBYFLOAT")
     if name in _RECOGNISED or name in MOVES or _MEMBER_POPS.get(name) == count:
         return True
     if name in (b"DEL", b"UNLINK"):

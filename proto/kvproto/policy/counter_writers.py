@@ -24,6 +24,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from typing import Generic, NamedTuple, TypeVar
 
+from kvproto.formats.amounts import Amount, amount_in, amount_text
 from kvproto.formats.reasons import Reason
 
 TOTAL_MAX = (1 << 62) - 1
@@ -50,10 +51,16 @@ _DIGITS = len(str(TOTAL_MAX))
 Rider = TypeVar("Rider")
 
 
+def is_in_range(amount: Amount) -> bool:
+    """Return whether an amount fits into an increment or a total."""
+    return -TOTAL_MAX <= amount <= TOTAL_MAX
+
+
 def is_total(value: bytes) -> bool:
-    """Return whether `value` is a valid counter total: a decimal integer within `TOTAL_MAX`."""
-    digits = value.removeprefix(b"-")
-    return digits.isdigit() and len(digits) <= _DIGITS and int(digits) <= TOTAL_MAX
+    """Return whether `value` is a valid counter total: a decimal number within `TOTAL_MAX`."""
+    digits, point, _ = value.removeprefix(b"-").partition(b".")
+    has_total = digits.isdigit() and len(digits) <= _DIGITS and int(digits) <= TOTAL_MAX
+    return has_total and (not point or amount_in(value) is not None)
 
 
 def writer_end_ms(writer: int) -> int:
@@ -73,7 +80,7 @@ class PendingIncrement(NamedTuple, Generic[Rider]):
     """The writer id and the write's sequence number, 8 bytes each, big-endian."""
     value: bytes
     """The sum of all increments made under this writer id, in decimal digits."""
-    added: int
+    added: Amount
     riders: tuple[Rider, ...]
 
 
@@ -88,8 +95,9 @@ class CounterWriter(Generic[Rider]):
         self._name = 0
         self._began_ms = self._born_ms = self._life_ms = 0
         """When the writer got its first id, when it got the current one, and that one's life."""
-        self._number = self._total = 0
-        self.waiting: list[tuple[int, Rider]] = []
+        self._number = 0
+        self._total: Amount = 0
+        self.waiting: list[tuple[Amount, Rider]] = []
         """The increments that have not been sent yet, as (amount, the caller's handle)."""
         self.in_flight: PendingIncrement[Rider] | None = None
 
@@ -112,9 +120,10 @@ class CounterWriter(Generic[Rider]):
         """
         if self.in_flight is not None or not self.waiting:
             return None
-        added = count = 0
+        added: Amount = 0
+        count = 0
         for by, _ in self.waiting[:most]:
-            if count and abs(added + by) > TOTAL_MAX:
+            if count and not is_in_range(added + by):
                 break  # The sum would not fit in a total, so the rest waits for the next write.
             added, count = added + by, count + 1
         riders = tuple([rider for _, rider in self.waiting[:count]])
@@ -122,7 +131,7 @@ class CounterWriter(Generic[Rider]):
         retry_ms = int(min(max(timeout_ms, 0), LIFE_MS))
         last_ms = writer_end_ms(self._name) - min(_MARGIN_MS, self._life_ms // 2) - retry_ms
         is_usable = self._life_ms and self._born_ms <= now_ms < last_ms
-        if not is_usable or abs(self._total + added) > TOTAL_MAX:
+        if not is_usable or not is_in_range(self._total + added):
             self._began_ms = self._began_ms or now_ms
             life_ms = min(LIFE_MS, max(FIRST_LIFE_MS, _LIFE_FACTOR * (now_ms - self._began_ms)))
             self._begin(now_ms, life_ms, retry_ms, random_bytes)
@@ -170,11 +179,11 @@ class CounterWriter(Generic[Rider]):
         """Make the next write begin a new total under a new writer id."""
         self._life_ms = 0
 
-    def _send(self, added: int, riders: tuple[Rider, ...]) -> PendingIncrement[Rider]:
+    def _send(self, added: Amount, riders: tuple[Rider, ...]) -> PendingIncrement[Rider]:
         self._number += 1
         self._total += added
         write_id = self._name.to_bytes(8, "big") + self._number.to_bytes(8, "big")
-        self.in_flight = PendingIncrement(write_id, b"%d" % self._total, added, riders)
+        self.in_flight = PendingIncrement(write_id, amount_text(self._total), added, riders)
         return self.in_flight
 
     def _begin(

@@ -50,6 +50,7 @@ CALLS = [
         "RemoteHash.put": lambda db, key: db.hash(key).put("c", b"3"),
         "RemoteHash.discard": lambda db, key: db.hash(key).discard("a"),
         "RemoteHash.incr": lambda db, key: db.hash(key).incr("c"),
+        "RemoteHash.incr float": lambda db, key: db.hash(key).incr("a", 0.5),
         "RemoteSet.add": lambda db, key: db.set(key).add(b"c"),
         "RemoteSortedSet.put": lambda db, key: db.sorted_set(key).put(b"a", 3),
     },
@@ -63,7 +64,6 @@ CALLS = [
     {
         "RemoteList.popleft": lambda db, key: db.list(key).popleft(),
         "RemoteSortedSet.incr": lambda db, key: db.sorted_set(key).incr(b"a"),
-        "RemoteHash.incr float": lambda db, key: db.hash(key).incr("a", 0.5),
         "RemoteHash.setdefault": lambda db, key: db.hash(key).setdefault("c", b"3"),
     },
     {

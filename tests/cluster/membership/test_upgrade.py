@@ -871,6 +871,20 @@ def test_keep_ttl_works_or_is_refused_at_every_step_of_an_upgrade(released: Rele
 
 
 @pytest.mark.long
+def test_float_increments_add_up_at_every_step_of_an_upgrade(released: Released) -> None:
+    nodes, total = released("0.7.0"), 0.0
+    with nodes.client(timeout=60) as db:
+        for upgraded in ("", *nodes.ids):
+            if upgraded:
+                upgrade(nodes, upgraded)
+            total += 0.25
+            sums = [db.hash(f"h{number}").incr("f", 0.25) for number in range(12)]
+            assert sums == [total] * 12
+            db.wait_converged()
+    assert_no_node_crashed(nodes)
+
+
+@pytest.mark.long
 def test_moves_and_pops_succeed_at_every_step_of_an_upgrade(released: Released) -> None:
     nodes = released("0.7.0")
     for upgraded in ("", *nodes.ids):

@@ -163,23 +163,25 @@ class ConcurrentRemovals(_ThroughAllNodes, TypedRemove):
 
 @step(per_round=3, is_interleaved=True)
 class TypedIncrement(TypedWrite):
-    """Sends HINCRBY for a field that HSET writes too."""
+    """Sends HINCRBY or HINCRBYFLOAT, each for a field that HSET writes too."""
 
     key: str = KEYS[0]
-    by: int = 1
+    by: float = 1
 
     @classmethod
     def draw(cls, rng, layout):
-        return cls(**_draw_key(rng, layout, KEYS[:1]), by=rng.choice((1, 7, -3)))
+        return cls(**_draw_key(rng, layout, KEYS[:1]), by=rng.choice((1, 7, -3, 0.25, -1.5)))
 
     def run_on(self, world, node):
         writer = node, self.keyspace, self.key
         if writer in world.uncertain_writers:
             return  # As for RedisIncrement.
-        total = int((self.known(world).contents or {}).get(b"m5", 0)) + self.by
+        is_float = isinstance(self.by, float)
+        name, field = ("HINCRBYFLOAT", b"m8") if is_float else ("HINCRBY", b"m5")
+        total = b"%.15g" % (float((self.known(world).contents or {}).get(field, 0)) + self.by)
         world.uncertain_writers.add(writer)
-        command, changes = ("HINCRBY", self.key_bytes, b"m5", self.by), {b"m5": b"%d" % total}
-        self.change(world, node, command, changes, reply=total, is_idempotent=False)
+        command, reply = (name, self.key_bytes, field, self.by), total if is_float else int(total)
+        self.change(world, node, command, {field: total}, reply=reply, is_idempotent=False)
         if self.known(world).contents is not None:
             world.uncertain_writers.remove(writer)
 
@@ -210,24 +212,31 @@ class TypedDelete(TypedWrite):
 
 @step(per_round=4, is_interleaved=True)
 class HashIncrementWithTtl(TypedWrite):
-    """Increments a field with the Python client, with a long TTL, or one that it waits for."""
+    """Increments a field with the Python client, with a long TTL, or one that it waits for.
+
+    With `keeps_ttl`, the key has the long TTL already, and must outlast the brief one.
+    """
 
     key: str = KEYS[0]
     expires: bool = False
+    keeps_ttl: bool = False
 
     @classmethod
     def draw(cls, rng, layout):
-        return cls(**_draw_key(rng, layout, KEYS[:1]), expires=rng.random() < 0.5)
+        place, chance = _draw_key(rng, layout, KEYS[:1]), rng.random()
+        return cls(**place, expires=chance < 0.5, keeps_ttl=chance < 0.25)
 
     def run_on(self, world, node):
+        if self.keeps_ttl:
+            replace(self, expires=False, keeps_ttl=False).run_on(world, node)
         model, key, before = world.model, self.key_bytes, self.known(world)
         changes = {b"m6": b"%d" % (int((before.contents or {}).get(b"m6", 0)) + 1)}
-        if self.expires:
+        if self.expires and not self.keeps_ttl:
             changes = dict.fromkeys([*changes, *(before.contents or {})])
         ttl = _BRIEF_MS / 1_000 if self.expires else 86_400
 
         def increment(keyspace, timeout):
-            return keyspace.hash(key).incr(b"m6", ttl=ttl, timeout=timeout)
+            return keyspace.hash(key).incr(b"m6", ttl=ttl, keep_ttl=self.keeps_ttl, timeout=timeout)
 
         def rule(_, attempt):
             time.sleep(self.expires * 2 * ttl)

@@ -18,6 +18,7 @@ four, so a number shows which increments it includes. A PFCOUNT of so few elemen
 from __future__ import annotations
 
 from collections.abc import Iterator
+from fractions import Fraction
 from typing import Any, NamedTuple
 
 from tests.sim.checks.excuses import Excuse, Finding, Granted
@@ -26,11 +27,13 @@ from tests.sim.checks.typed_history import Command, TypedHistory
 from tests.sim.world.cluster import BIRTH_MS
 
 COUNTING_FIELD = "n"
-"""The field of a hash that gets increments."""
+"""The field of a hash that gets increments by integers."""
+FLOAT_FIELD, FLOAT_UNIT = "x", 4**-4
+"""The field that gets increments by floats, and the smallest of those."""
 READS = {"hash": "HGETALL", "set": "SMEMBERS", "zset": "ZRANGE", "list": "LRANGE", "hll": "PFCOUNT"}
 """The command that returns the whole of a key, by its type."""
 ADDS = {"HSET": "hash", "HSETNX": "hash", "HINCRBY": "hash", "SADD": "set", "ZADD": "zset",
-        "PFADD": "hll", "RPUSH": "list", "LPUSH": "list"}  # fmt: skip
+        "PFADD": "hll", "RPUSH": "list", "LPUSH": "list", "HINCRBYFLOAT": "hash"}  # fmt: skip
 """The commands that can create a typed key, with its type."""
 REMOVALS = {"hash": "HDEL", "set": "SREM", "zset": "ZREM"}
 """The command that removes the members that it names, by the key's type."""
@@ -50,7 +53,7 @@ class Added(NamedTuple):
     @property
     def is_merged(self) -> bool:
         """Whether it is merged into a counter or a sketch that may have begun earlier."""
-        return self.command.name in ("HINCRBY", "PFADD")
+        return self.command.name in ("HINCRBY", "HINCRBYFLOAT", "PFADD")
 
 
 def added_by(command: Command) -> list[Added]:
@@ -255,8 +258,9 @@ def _members_in(name: str, reply: Any) -> Iterator[tuple[str, str]]:
         yield from ((member, "") for member in reply)
         return
     for member, value in zip(reply[::2], reply[1::2], strict=True):
-        if member != COUNTING_FIELD or int(value) < 0:
+        unit = {COUNTING_FIELD: 1, FLOAT_FIELD: FLOAT_UNIT}.get(member)
+        if unit is None or (units := Fraction(value) / Fraction(unit)) < 0 or units % 1:
             yield member, value
             continue
-        for place in range(int(value).bit_length()):
-            yield from [(member, str(4**place))] * (int(value) // 4**place % 4)
+        for place in range(int(units).bit_length()):
+            yield from [(member, str(unit * 4**place))] * (units // 4**place % 4)

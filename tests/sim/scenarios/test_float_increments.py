@@ -46,6 +46,29 @@ def test_a_fraction_on_one_side_and_an_integer_on_the_other_add_up(commands, is_
     assert (call(stage, c, f"{add_float} 0.5"), call(stage, a, f"{add} 1")) == ("14", 15)
 
 
+@pytest.mark.parametrize(
+    ("start", "one", "other", "total"),
+    [
+        ("10", "HINCRBYFLOAT 0.5", "HINCRBYFLOAT 0.25", "10.75"),
+        ("0.1", "HINCRBYFLOAT 0.2", "HINCRBYFLOAT -1.3", "-1"),
+        ("", "HINCRBYFLOAT 0.5", "HINCRBY 3", "3.5"),
+        ("", "HINCRBY 3", "HINCRBYFLOAT 0.5", "3.5"),
+        ("", "HINCRBYFLOAT 0.5", "HINCRBYFLOAT 0.25", "0.75"),
+    ],
+)
+def test_both_sides_can_add_fractions_to_a_field_even_if_it_is_new(start, one, other, total):
+    stage = TypedStage(nodes=5, isolates=True)
+    a, _, c, d, _ = stage.nodes
+    if start:
+        call(stage, a, f"HSET {KEY} f {start}")
+    stage.separate((c, d))
+    for node, line in ((a, one), (c, other)):
+        call(stage, node, line.replace(" ", f" {KEY} f "))
+    stage.heal()
+    stage.run(3)
+    assert [call(stage, each, f"HGET {KEY} f") for each in stage.nodes] == [total] * 5
+
+
 @pytest.mark.parametrize("has_ttl", [False, True])
 def test_incrbyfloat_keeps_an_increment_that_arrives_between_its_read_and_its_write(has_ttl):
     stage = TypedStage(timeout_ms=3_000)

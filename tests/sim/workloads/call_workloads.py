@@ -194,6 +194,11 @@ async def _converted(call: Awaitable[Any], convert: Callable[[Any], Any]) -> Any
     return convert(await call)
 
 
+def _amount(number: int) -> float:
+    """Return every other power of four as a float, for which a hash has another command."""
+    return float(number) if number.bit_length() % 4 == 1 else number
+
+
 _CALLS: dict[str, Callable[..., Awaitable[Any]]] = {
     "read": _read,
     "exists": lambda it: it.exists(),
@@ -206,7 +211,7 @@ _CALLS: dict[str, Callable[..., Awaitable[Any]]] = {
     "expire": lambda it: it.expire(_TTL_S),
     "persist": lambda it: it.expire(inf),
     "setdefault": lambda it, name, number: _converted(it.setdefault(name, _value(it, number)), int),
-    "incr": lambda it, member, number: _converted(it.incr(member, int(number)), int),
+    "incr": lambda it, member, number: _converted(it.incr(member, _amount(int(number))), int),
     "append": lambda it, job: it.append(job.encode()),
     "pop": lambda it: _converted(it.pop(), bytes.decode),
     "popleft": lambda it: _converted(it.popleft(), bytes.decode),

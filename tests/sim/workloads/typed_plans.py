@@ -13,7 +13,7 @@ from dataclasses import replace
 from itertools import accumulate
 
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
-from tests.sim.checks.typed_checks import COUNTING_FIELD, REMOVALS
+from tests.sim.checks.typed_checks import COUNTING_FIELD, FLOAT_FIELD, FLOAT_UNIT, REMOVALS
 from tests.sim.checks.typed_queues import MOVED
 from tests.sim.workloads import cleanup_plans, knobs, mishaps
 from tests.sim.workloads.plan import Fault, Operation, Plan
@@ -193,6 +193,10 @@ class _Key:
         key, value = self._key, self._writes
         if label == "hash" and self._chance.random() < 0.5:
             self._increments += 1
+            if self._writes % 2:
+                return (
+                    f"HINCRBYFLOAT {key} {FLOAT_FIELD} {FLOAT_UNIT * 4 ** (self._increments - 1)}"
+                )
             return f"HINCRBY {key} {COUNTING_FIELD} {4 ** (self._increments - 1)}"
         return {
             "set": f"SADD {key} {' '.join(members)}",
@@ -204,7 +208,7 @@ class _Key:
 
     def _removal(self, label: str, members: list[str]) -> str:
         if label == "hash" and self._chance.random() < 0.4:
-            members.append(COUNTING_FIELD)
+            members += COUNTING_FIELD, FLOAT_FIELD
         if label == "list":
             return f"{self._chance.choice('LR')}POP {self._key}"
         name = REMOVALS.get(label)

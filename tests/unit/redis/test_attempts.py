@@ -147,6 +147,20 @@ async def test_a_repeated_total_counts_once_and_does_not_bring_back_a_removed_fi
         assert values(await talk("HGET k f")) == [None]
 
 
+async def test_a_repeated_float_increment_counts_once_and_continues_its_writers_total(site):
+    async with talking(site) as talk:
+        writer = CounterWriter()
+        for by, expected in (("0.1", b"0.1"), ("0.2", b"0.3"), ("-1", b"-0.7")):
+            writer.waiting.append((0, None))
+            write_id = writer.next_write(site.redis.host.wall_ms(), os.urandom).write_id
+            call = Call(site, talk, f"HINCRBYFLOAT k f {by}", increment_id=write_id)
+            assert [await call(), await call(), *values(await talk("HGET k f"))] == [expected] * 3
+            writer.end(may_count=True)
+        await talk("HDEL k f")
+        await call()
+        assert values(await talk("HGET k f")) == [None]
+
+
 @pytest.mark.parametrize(("end", "left"), [("confirmed", [b"b"]), ("returned", [b"a", b"b"])])
 async def test_a_popped_item_stays_claimed_until_any_stream_ends_its_claim(site, end, left):
     async with talking(site) as talk:

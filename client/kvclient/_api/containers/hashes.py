@@ -24,6 +24,7 @@ from kvclient._calls.members import (
     writes_of,
 )
 from kvclient._calls.validation import Key
+from kvclient.errors import InvalidRequest
 from kvproto.policy.counter_writers import TOTAL_MAX
 
 
@@ -187,8 +188,7 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
     ) -> Any:
         """Add to the number in a field. An absent field counts as 0.
 
-        Increments by an int add up even across a network partition. An increment by a float needs
-        a majority of the key's replicas.
+        Increments add up, even across a network partition.
 
         Args:
             field: The field.
@@ -204,15 +204,20 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
             Uncertain: The call may have been applied. `resolve` completes it, and counts it once.
             KVError: Any other failure. Nothing was changed.
         """
-        words = name_bytes(field), number_bytes("by", by)
-        if not isinstance(by, int):
-            return self._write(
-                "HINCRBYFLOAT", *words, convert=float, expiry=(ttl, keep_ttl), timeout=timeout
-            )
-        pipeline = self._pipeline(("HINCRBY", *words), expiry=(ttl, keep_ttl))
+        command, kind = ("HINCRBY", int) if isinstance(by, int) else ("HINCRBYFLOAT", float)
+        words = command, name_bytes(field), number_bytes("by", by)
+        pipeline = self._pipeline(words, expiry=(ttl, keep_ttl))
+
+        def number(results: list[Any]) -> Any:
+            return kind(only_reply(results))
+
         if abs(by) <= TOTAL_MAX:
-            pipeline = FieldIncrement(pipeline.request, ttl)
-        return self._complete(pipeline, only_reply, timeout)
+            try:
+                return self._complete(FieldIncrement(pipeline.request, ttl), number, timeout)
+            except InvalidRequest:
+                if kind is int:  # A conditional write can add floats that a counter cannot.
+                    raise
+        return self._complete(pipeline, number, timeout)
 
     def discard(
         self, *fields: Key, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None

@@ -18,6 +18,9 @@ of the counter remains as an ordinary sibling, and acts as a base. A state is en
     totals: the same layout as the cut
     header: only if the key has been a typed key (kvnode.core.versions.types.header)
 
+Format 2 is used only if a total has a fraction. The cut and the totals then hold the whole parts,
+and each is followed by u64 fractions in `amounts.UNITS`: that of `folded`, and one for each writer.
+
 Integers are little-endian. Writer ids are ordered by the time at which they end. Writers below the
 *horizon* have ended, and `folded` is the sum of their totals
 (kvnode.core.versions.types.counter_cleanup).
@@ -38,6 +41,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Mapping, Sequence
+from fractions import Fraction
 from functools import lru_cache
 from operator import attrgetter
 from typing import NamedTuple
@@ -50,16 +54,16 @@ from kvnode.core.versions.paxos_note import is_proposal
 from kvnode.core.versions.types import header as headers
 from kvnode.core.versions.types.base import Crdt
 from kvnode.core.versions.types.header import Header, cleared_by
-from kvproto.formats.amounts import Amount, amount_in, value_text
+from kvproto.formats.amounts import UNITS, Amount, amount_in, value_text
 from kvproto.formats.reasons import ErrorWithReason, Reason
 
-FORMAT = 1
+FORMAT, _WITH_FRACTIONS = 1, 2
 _BASE, _VALUE, _CUT, _SURE = 1, 2, 4, 8
 _HEAD = struct.Struct("<BB")
 _PUT = struct.Struct("<Q16sQQI")
 _FOLD = struct.Struct("<Q16sI")
 _TOTAL = struct.Struct("<QQq")
-_total_of: Callable[[WriterTotal], int] = attrgetter("total")
+_total_of: Callable[[WriterTotal], Amount] = attrgetter("total")
 _DECODED_MAX = 16
 """How many decoded states are cached. One write needs the same two states several times."""
 CLOSED_ID = b"\xff" * 16
@@ -83,7 +87,7 @@ class WriterTotal(NamedTuple):
     """The sequence number of the writer's latest increment. Numbers start at 1 and may have
     gaps.
     """
-    total: int
+    total: Amount
 
 
 class WriterTotals(NamedTuple):
@@ -95,9 +99,9 @@ class WriterTotals(NamedTuple):
     """The lowest writer id that is still tracked separately. Writers with lower ids have expired,
     and their totals are summed in `folded`.
     """
-    folded: int = 0
+    folded: Amount = 0
 
-    def sum(self) -> int:
+    def sum(self) -> Amount:
         """Return the sum of all writers' totals, including those of expired writers."""
         return sum(map(_total_of, self.of.values()), self.folded)
 
@@ -254,7 +258,7 @@ class CounterState(NamedTuple):
                 many writers.
         """
         base, totals = self.base, self.totals
-        if base is not None and base.value is not None and not self._has_integer(base.value):
+        if base is not None and base.value is not None and not self._takes(base.value, total.total):
             raise NotCountable("the key's value is not an integer")
         if writer < totals.horizon:
             raise NotCountable(WRITER_HAS_ENDED, Reason.WRITER_EXPIRED)
@@ -272,9 +276,11 @@ class CounterState(NamedTuple):
         totals = WriterTotals({**totals.of, writer: total}, totals.horizon, totals.folded)
         return CounterState(base, totals, self.header)
 
-    def _has_integer(self, start: bytes) -> bool:
-        """Return whether the key's value is an integer, given that of its last put."""
-        return type(amount_in(start)) is int or type(amount_in(self.value(0) or b"")) is int
+    def _takes(self, start: bytes, total: Amount) -> bool:
+        """Return whether a total can be added, given the last put. An int needs an integer."""
+        if (amount := amount_in(start)) is None:
+            return False
+        return type(amount) is int or type(total) is not int or b"." not in (self.value(0) or b"")
 
     def put(self, base: CounterBase) -> CounterState:
         """Return the state after a put or delete that resets all increments in this state."""
@@ -313,17 +319,18 @@ def merge(left: CounterState, right: CounterState) -> CounterState:
 
 def encode(state: CounterState) -> bytes:
     """Return the canonical encoding of a state."""
-    base, parts = state.base, [b""]
-    has = 0
+    base, parts, has = state.base, [b""], 0
+    has_fractions = _has_fractions(state.totals) or _has_fractions(base.cut if base else None)
+    pack = _pack_with_fractions if has_fractions else _pack
     if base is not None:
         value = base.value or b""
         has = _BASE | _VALUE * (base.value is not None) | _CUT * (base.cut is not None)
         has |= _SURE * base.is_sure
         put = _PUT.pack(base.stamp, base.write_id, base.expires_ms, base.touched, len(value))
         parts += (put, value)
-        parts += () if base.cut is None else (_pack(base.cut),)
-    parts[0] = _HEAD.pack(FORMAT, has)
-    parts.append(_pack(state.totals))
+        parts += () if base.cut is None else (pack(base.cut),)
+    parts[0] = _HEAD.pack(_WITH_FRACTIONS if has_fractions else FORMAT, has)
+    parts.append(pack(state.totals))
     if state.header is not None:
         parts.append(headers.encode(state.header))
     return b"".join(parts)
@@ -333,7 +340,8 @@ def encode(state: CounterState) -> bytes:
 def decode(data: bytes) -> CounterState:
     """Decode a state. The caller must have verified the record's checksums."""
     form, has = _HEAD.unpack_from(data)
-    assert form == FORMAT, "a newer format must use a new type tag"
+    assert form in (FORMAT, _WITH_FRACTIONS), "a format needs a feature level on every node"
+    unpack = _unpack if form == FORMAT else _unpack_with_fractions
     at, base = _HEAD.size, None
     if has & _BASE:
         stamp, write_id, expires_ms, touched, size = _PUT.unpack_from(data, at)
@@ -341,9 +349,9 @@ def decode(data: bytes) -> CounterState:
         value = data[at - size : at] if has & _VALUE else None
         cut = None
         if has & _CUT:
-            cut, at = _unpack(data, at)
+            cut, at = unpack(data, at)
         base = CounterBase(stamp, write_id, value, expires_ms, cut, has & _SURE != 0, touched)
-    totals, at = _unpack(data, at)
+    totals, at = unpack(data, at)
     return CounterState(base, totals, headers.decode(data, at) if at < len(data) else None)
 
 
@@ -404,9 +412,11 @@ _NONE = WriterTotal(0, 0)
 
 
 def _pack(totals: WriterTotals) -> bytes:
-    folded = totals.folded.to_bytes(16, "little", signed=True)
+    folded = (totals.folded // 1).to_bytes(16, "little", signed=True)
     head = _FOLD.pack(totals.horizon, folded, len(totals.of))
-    entries = [_TOTAL.pack(writer, *total) for writer, total in sorted(totals.of.items())]
+    entries = [
+        _TOTAL.pack(x, number, total // 1) for x, (number, total) in sorted(totals.of.items())
+    ]
     return b"".join((head, *entries))
 
 
@@ -416,6 +426,29 @@ def _unpack(data: bytes, at: int) -> tuple[WriterTotals, int]:
     end = at + count * _TOTAL.size
     of = {entry[0]: WriterTotal(*entry[1:]) for entry in _TOTAL.iter_unpack(data[at:end])}
     return WriterTotals(of, horizon, int.from_bytes(folded, "little", signed=True)), end
+
+
+def _has_fractions(totals: WriterTotals | None) -> bool:
+    if totals is None or type(totals.sum()) is int:
+        return False
+    return any(each % 1 for each in (totals.folded, *map(_total_of, totals.of.values())))
+
+
+def _pack_with_fractions(totals: WriterTotals) -> bytes:
+    amounts = [totals.folded, *[each.total for _, each in sorted(totals.of.items())]]
+    fractions = [int(each % 1 * UNITS) for each in amounts]
+    return _pack(totals) + struct.pack(f"<{len(fractions)}Q", *fractions)
+
+
+def _unpack_with_fractions(data: bytes, at: int) -> tuple[WriterTotals, int]:
+    (whole, horizon, folded), at = _unpack(data, at)
+    layout = struct.Struct(f"<{len(whole) + 1}Q")
+    first, *others = [each and Fraction(each, UNITS) for each in layout.unpack_from(data, at)]
+    of = {
+        writer: WriterTotal(number, total + fraction)
+        for (writer, (number, total)), fraction in zip(whole.items(), others, strict=True)
+    }
+    return WriterTotals(of, horizon, folded + first), at + layout.size
 
 
 class Counter(Crdt[CounterState]):

@@ -1,6 +1,7 @@
 """The commands on hashes, where the differential test cannot compare them with Redis."""
 
 import asyncio
+import random
 
 import pytest
 
@@ -115,3 +116,14 @@ async def test_long_pipelines_of_several_connections_read_every_hash(site):
     reads = [f"HGETALL k{number}" for number in numbers]
     replies = await asyncio.gather(*(site.connect().pipeline(*reads) for _ in range(3)))
     assert replies == [[[b"f", b"%d" % number] for number in numbers]] * 3
+
+
+async def test_a_counting_field_shows_each_float_sum_as_a_string_does(site):
+    redis, chance = site.connect(), random.Random(1)
+    for step in range(200):
+        if step % 20 == 0:
+            start = chance.choice(["10.50", "-0.1", "007", "1e3", ".5", "123456789012345678.9"])
+            await redis.pipeline(f"HSET k f {start}", f"SET s {start}")
+        by = chance.choice([0, 1, 1e-17, 1e20, chance.uniform(-1, 1), chance.uniform(-1e9, 1e9)])
+        replies = await redis.pipeline(f"HINCRBYFLOAT k f {by}", "HGET k f", f"INCRBYFLOAT s {by}")
+        assert replies == [replies[-1]] * 3

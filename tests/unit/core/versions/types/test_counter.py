@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from fractions import Fraction
+
 import pytest
 
 from kvnode.core.constants import COUNTER_WRITERS_MAX
@@ -116,3 +118,17 @@ def test_decoding_inverts_encoding() -> None:
         CounterState(base(4, None), WriterTotals({}, horizon=9, folded=-(1 << 70))),
     ):
         assert decode(encode(count)) == count
+
+
+def test_fractions_survive_encoding_and_folding() -> None:
+    cut = totals(a=(1, Fraction("-0.25")))
+    count = CounterState(base(3, b"10.5", cut), totals(a=(2, Fraction("-1e-17")), b=(1, 3)))
+    for each in (count, count.fold(ord("b")), count.fold(ord("c"))):
+        assert decode(encode(each)) == each
+        assert each.value(NOW_MS) == b"13.74999999999999999"
+
+
+def test_a_counter_without_fractions_has_the_format_of_earlier_releases() -> None:
+    whole = CounterState(None, totals(a=(2, Fraction(3))))
+    assert encode(whole) == encode(CounterState(None, totals(a=(2, 3))))
+    assert encode(whole)[0] == 1
