@@ -28,7 +28,7 @@ from tests.sim.world.cluster import BIRTH_MS
 
 COUNTING_FIELD = "n"
 """The field of a hash that gets increments by integers."""
-FLOAT_FIELD, FLOAT_UNIT = "x", 4**-4
+FLOAT_FIELD, FLOAT_UNIT = "sum", 4**-4
 """The field that gets increments by floats, and the smallest of those."""
 READS = {"hash": "HGETALL", "set": "SMEMBERS", "zset": "ZRANGE", "list": "LRANGE", "hll": "PFCOUNT"}
 """The command that returns the whole of a key, by its type."""
