@@ -36,6 +36,7 @@ from kvnode.redis.values.attempts import under_terms
 from kvnode.redis.values.matches import matched_leaf, with_callers_match
 from kvnode.redis.values.wholes import as_whole
 from kvnode.runtime.peers.calls import CALL_BYTES_MAX, OVERDUE, Respond
+from kvproto.formats.reasons import Reason
 from kvproto.formats.released_texts import Carrier, decode_reason, encode_message
 from kvproto.formats.token import token
 from kvproto.peer_pb2 import HomeRequest, HomeResponse, HomeValue
@@ -250,7 +251,8 @@ def _require_support(host: Host, terms: Terms) -> None:
         feature, what = FeatureLevel.COMMAND_TERMS, "r and ttl for lists"
     if older := node.peer_levels.lacking(feature, node.topology.members):
         text = f"{older[0]} runs a version that does not support {what}: upgrade it first"
-        raise CommandError(text, "NOREPLICAS")
+        reason = Reason.UNSUPPORTED_COMMANDS if terms.keep_ttl else Reason.OTHER  # It ends retries.
+        raise CommandError(text, "NOREPLICAS", reason=reason)
 
 
 def _healthy_first(host: Host, replicas: tuple[int, ...]) -> list[int]:

@@ -865,7 +865,7 @@ def test_keep_ttl_works_or_is_refused_at_every_step_of_an_upgrade(released: Rele
                     write(db, ttl=9_000, keep_ttl=True)
                 else:
                     with pytest.raises(kvclient.Unavailable, match="upgrade"):
-                        write(db, ttl=9_000, keep_ttl=True, timeout=3)
+                        write(db, ttl=9_000, keep_ttl=True)
                 assert db.ttl(key) <= 3_601
     assert_no_node_crashed(nodes)
 
