@@ -67,7 +67,7 @@ class FieldIncrement(Pipeline):
         return self._increment.carried is not None
 
     async def run(self, cluster: ClusterConnection, timeout_s: float) -> list[Any]:
-        """Return the field's new value, or the KVError, as the only element of a list."""
+        """Return the command's reply, or the KVError, as the only element of a list."""
         loop = asyncio.get_running_loop()
         if self.may_have_applied:
             increment = self._increment.resumed()
@@ -87,7 +87,10 @@ class FieldIncrement(Pipeline):
             why = WAS_CLOSED if cluster.is_closed else "timed out waiting for a response"
             error = Uncertain if self.may_have_applied else Unavailable
             return self.conclude(cluster, [error(why)])
-        return [increment.shown if increment.error is None else deepcopy(increment.error)]
+        if increment.error is not None:
+            return [deepcopy(increment.error)]
+        is_float = self.request.commands[0].arguments[0] == _BY_FLOAT
+        return [increment.shown if is_float else int(increment.shown)]
 
 
 class _FieldSender:
