@@ -1,8 +1,8 @@
 """Gives an increment the number that it gets if it overlaps one of another process.
 
 Increments by an integer merge, so neither of two concurrent ones has to see the other. That holds
-for counters and for the fields of hashes. Increments by a float and those of sorted sets are
-conditional writes, whose results never repeat.
+for counters and for the fields of hashes. Increments by a float, which give no ids, are left alone.
+Those of sorted sets are conditional writes, whose results never repeat.
 
 Invariant: only the result changes, and it still includes every increment that was acknowledged
 before its call began.

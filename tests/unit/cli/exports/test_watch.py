@@ -21,7 +21,7 @@ def test_an_empty_file_means_no_cursor_and_a_malformed_one_is_named(tmp_path, mo
     monkeypatch.setattr(watch.interrupts, "set_outcome", lambda _: None)
     file = tmp_path / "position"
     arguments = SimpleNamespace(
-        cursor_file=file, prefix="", snapshot=False, shard=(0, 1), timeout=1, until_caught_up=True
+        cursor_file=file, prefix=b"", snapshot=False, shard=(0, 1), timeout=1, until_caught_up=True
     )
     file.touch()
     assert watch.watch(arguments) == 0
