@@ -15,6 +15,7 @@ from collections.abc import Callable, Hashable
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
+from inspect import iscoroutine
 from random import SystemRandom
 from typing import Any, Generic, TypeAlias, cast
 
@@ -37,6 +38,7 @@ _FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 0.005, 0.25
 _RESERVE = 0.25
 """No attempt begins in this last share of the timeout, because it would often end as Uncertain."""
 
+_FINAL = Reason.RECEIPT_LOST, Reason.NOT_RESOLVED_IN_TIME
 _random = SystemRandom()  # It has no state, so forked workers do not back off in step.
 
 _Write: TypeAlias = Callable[[float], int]
@@ -68,8 +70,8 @@ class Modifying(Conditional):
                 or `kvclient.DELETE` to delete the key. To change nothing, it returns its argument,
                 or raises an exception, which reaches the caller. It can be called several times,
                 and with asyncio it may return an awaitable.
-            ttl: A new TTL, as for `put`. Without it, the key keeps its expiry, and a new key gets
-                the keyspace's default TTL.
+            ttl: A new TTL, as for `put`, which is stored only if the value changes. With None, the
+                key keeps its expiry, and a new key gets the keyspace's default TTL.
             keep_ttl: Apply `ttl` only if the key is absent.
             timeout: Seconds for the whole call. A client's calls on one key take turns, and by
                 default each has the client's timeout, counted from its turn.
@@ -111,7 +113,7 @@ class Modifying(Conditional):
             default_s=self._connection.timeout_s,
             queue=(id(self._connection), self._name, name),
         )
-        return modification.run(timeout)
+        return modification.modify(timeout)
 
 
 @dataclass(kw_only=True)
@@ -129,7 +131,7 @@ class _Modification(Generic[T]):
     queue: Hashable
     """Identifies the connection and the key."""
 
-    def run(
+    def modify(
         self, timeout: float | None, pending: tuple[bytes | None, _Write] | None = None
     ) -> T | None:
         """Return the new value. `pending` is an uncertain write to begin with, and its value."""
@@ -151,10 +153,10 @@ class _Modification(Generic[T]):
         while monotonic() < last_at:
             old, version = known or self._read(until)
             new = self._changed(old)
-            if new == old and (new is None or self.keep_ttl):
+            if new == old:
                 return new
             if monotonic() >= until:
-                break
+                raise self._timeout("its function was too slow")
             if (failure := self._complete(new, self._write(new, version), until)) is None:
                 return new
             conflicts += 1
@@ -166,9 +168,16 @@ class _Modification(Generic[T]):
                 continue
             sleep(max(0, min(_random.uniform(0, backoff_s), last_at - monotonic())))
             known, backoff_s = None, min(2 * backoff_s, _LONGEST_BACKOFF_S)
-        raise Timeout(
-            f"{describe(self.name)} was not modified in time ({conflicts:,} attempts lost to other "
-            "writers): try again, pass a longer timeout, or spread the changes over several keys",
+        raise self._timeout(
+            f"other writes of the key came first {conflicts:,} times"
+            if conflicts
+            else "the client's earlier calls on the key were still running"
+        )
+
+    def _timeout(self, cause: str) -> Timeout:
+        return Timeout(
+            f"{describe(self.name)} was not modified in time, because {cause}: try again, or pass "
+            "a longer timeout",
             outcome="not applied",
         )
 
@@ -182,6 +191,11 @@ class _Modification(Generic[T]):
         values, encode = self.value_format.decode_for_rewrite(self.key, found)
         old = values[0] if values else None
         new = result_of(partial(self.change, old))
+        if iscoroutine(new):
+            new.close()
+            raise TypeError(
+                "the function of modify() returned a coroutine: await it, or use an AsyncClient"
+            )
         if new is None and old is not None:
             raise TypeError(
                 "the function of modify() returned None: return the new value, even if it was "
@@ -212,8 +226,10 @@ class _Modification(Generic[T]):
                 return failure
             except Uncertain as error:
                 write = cast("_Write", error.resolver)
-                if error.reason is Reason.RECEIPT_LOST or monotonic() + backoff_s >= until:
-                    unrepeatable(error).resolver = partial(self.run, pending=(value, write))
+                if error.reason not in _FINAL and monotonic() + backoff_s >= until:
+                    error.reason = Reason.NOT_RESOLVED_IN_TIME
+                if error.reason in _FINAL:
+                    unrepeatable(error).resolver = partial(self.modify, pending=(value, write))
                     raise
             else:
                 return None

@@ -221,8 +221,8 @@ class TypedKeys(TypedItemAccess[T]):
             change: Called with a freshly decoded value, which it may change in place, or with None
                 if the key is absent or holds a JSON null. Returns the new value, or
                 `kvclient.DELETE` to delete the key. It can be called several times.
-            ttl: A new TTL, as for `put`. Without it, the key keeps its expiry, and a new key gets
-                the keyspace's default TTL.
+            ttl: A new TTL, as for `put`, which is stored only if the value changes. With None, the
+                key keeps its expiry, and a new key gets the keyspace's default TTL.
             keep_ttl: Apply `ttl` only if the key is absent.
             timeout: Seconds for the whole call. A client's calls on one key take turns, and by
                 default each has the client's timeout, counted from its turn.

@@ -78,6 +78,8 @@ class Reason(StrEnum):
     """The node is too old to run Redis commands for the client."""
     RECEIPT_LOST = "receipt_lost"
     """The key no longer records whether a conditional write was applied."""
+    NOT_RESOLVED_IN_TIME = "not_resolved_in_time"
+    """`modify` has tried to resolve its write until the timeout."""
     TOO_LATE_TO_RESOLVE = "too_late_to_resolve"
     """`Uncertain.resolve` has sent nothing, because the write is too old to be recognised."""
 

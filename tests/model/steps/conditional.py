@@ -197,8 +197,9 @@ class Modify(KeyStep):
                 raise Failure("wrong result", f"modify of {place.name_of(key)}")
 
         def rule(_, attempt):
-            if given[-1] is None and value is None:
-                return conditional.check_latest(model, place, key, MISSING, attempt)
+            if given[-1] == value:  # Nothing was written.
+                seen = Observation(value is not None, value)
+                return conditional.check_latest(model, place, key, seen, attempt)
             found = Condition("absent" if given[-1] is None else "version", given[-1])
             written = model.versions_of(
                 self.keyspace, value, self.ttl, attempt._replace(session=None)

@@ -31,7 +31,7 @@ from kvclient.testing.call_faults.activity import current_runner
 from kvclient.testing.call_faults.blocks import Block, StuckLock
 from kvclient.testing.call_faults.callers import Caller
 from kvclient.testing.call_faults.calls import Site, current_site, in_lease, is_in_lease, shown
-from kvclient.testing.call_faults.outcomes import CRASHES, SENT, Outcome, Race
+from kvclient.testing.call_faults.outcomes import CRASHES, SENT, UNRESOLVED, Outcome, Race
 from kvclient.testing.call_faults.scheduler import Scheduler, Step
 from kvclient.testing.call_faults.script import Script
 
@@ -78,6 +78,8 @@ class Interceptor:
 
     def _decide(self, call: ClientCall, site: Site) -> Outcome | None:
         outcomes = requests.outcomes_of(call)
+        if site.method == "modify" and call.kind is CallKind.WRITE:
+            outcomes += UNRESOLVED
         if outcomes and (outcome := self._script.decide(site, call.keys, outcomes)):
             self._script.credentials = call.connection._tls
             return outcome

@@ -13,6 +13,8 @@ class Outcome(StrEnum):
     APPLIED = "uncertain and applied"
     NEVER_APPLIED = "uncertain and never applied"
     APPLIED_LATE = "uncertain and applied at the end of the block"
+    APPLIED_UNRESOLVED = "uncertain until the timeout, and applied"
+    NEVER_APPLIED_UNRESOLVED = "uncertain until the timeout, and never applied"
     FIRST_REFUSED = "partly failed: the first item is refused"
     LAST_NEVER_APPLIED = "partly failed: the last item is uncertain and never applied"
     INTERRUPTED = "partly failed: the scan is refused after one item"
@@ -53,7 +55,9 @@ class Race(IntEnum):
 
 
 PAUSES = (Race.PAUSED_BEFORE, Race.PAUSED_AFTER)
-SENT = (None, Outcome.APPLIED)
+UNRESOLVED = (Outcome.APPLIED_UNRESOLVED, Outcome.NEVER_APPLIED_UNRESOLVED)
+"""The further outcomes of the write of a `modify`, which resolves the other uncertain ones."""
+SENT = (None, Outcome.APPLIED, Outcome.APPLIED_UNRESOLVED)
 """The outcomes of the items that reach the nodes during their call."""
 REFUSALS = (Outcome.REFUSED, Outcome.NOT_RELEASED)
 CRASHES = (Outcome.CRASH_BEFORE, Outcome.CRASH_MIDWAY, Outcome.CRASH_AFTER)

@@ -27,10 +27,17 @@ from kvclient._sessions.session import Session
 from kvclient._transport.cluster_connection import ClusterConnection
 from kvclient.errors import KVError, Timeout, Unavailable, Uncertain
 from kvclient.testing.call_faults.calls import READS
-from kvclient.testing.call_faults.outcomes import REFUSALS, SENT, Outcome, possible_outcomes
+from kvclient.testing.call_faults.outcomes import (
+    REFUSALS,
+    SENT,
+    UNRESOLVED,
+    Outcome,
+    possible_outcomes,
+)
 from kvclient.testing.call_faults.script import Script
 from kvclient.testing.files import KitError
 from kvproto import kv_pb2 as pb
+from kvproto.formats.reasons import Reason
 from kvproto.policy.command_retries import POPS
 
 
@@ -132,7 +139,9 @@ async def fail_operation(
     is_refused = outcome is Outcome.REFUSED
     operation.may_have_applied |= operation.kind.is_write and not is_refused
     operation.failure = Refusal(Code.UNAVAILABLE if is_refused else Code.TIMEOUT, outcome.message)
-    operation.is_done, operation.error = True, error_at_deadline(operation)
+    operation.is_done, operation.error = True, (error := error_at_deadline(operation))
+    if outcome in UNRESOLVED:
+        error.reason = Reason.NOT_RESOLVED_IN_TIME
 
 
 async def _fail_pipeline(

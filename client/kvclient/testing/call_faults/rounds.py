@@ -118,7 +118,8 @@ class Fault:
     def _report(self) -> str:
         order = self._scheduler.describe() if self._scheduler else []
         if not self.number:
-            lines = ["each_fault stopped in its first round, which has no fault.", *order, _EMPTIED]
+            first = "each_fault stopped in its first round, so the test fails even without a fault."
+            lines = [first, *order, _EMPTIED]
         elif self._script.planned and not self._script.has_fired:
             early = (
                 f"each_fault stopped before it injected fault {self.number}, so state from an "

@@ -271,6 +271,8 @@ class Scheduler:
         lines = []
         for place, step in enumerate(self._started[:_STEPS_SHOWN]):
             text = step.site.describe(step.call.keys)
+            if step.site.method in ("modify", "update"):  # Each call appears twice.
+                text += f", its {step.site.request}"
             if step is self.held:
                 text = "goes on" if step in self._started[:place] else f"{text} ({self.race.label})"
             lines.append(f"  {names[step.caller]}: {text}")

@@ -75,19 +75,18 @@ def test_keyspaces_collections_and_views_create_change_and_delete_a_value(keys):
         ({"ttl": math.inf}, 0, 0),
     ],
 )
-@pytest.mark.parametrize("change", [add_one, lambda old: old or 1], ids=["changed", "unchanged"])
-def test_the_ttl_is_kept_unless_one_is_given(numbers, change, options, when_created, when_changed):
+def test_the_ttl_is_kept_unless_one_is_given(numbers, options, when_created, when_changed):
     numbers.put_if("old", 1, absent=True, ttl=50)
     for key, seconds in (("new", when_created), ("old", when_changed)):
-        numbers.modify(key, change, **options)
+        numbers.modify(key, add_one, **options)
         assert numbers.get_latest(key).expires_ms == (seconds and START_MS + 1000 * seconds)
 
 
-def test_a_function_that_returns_its_argument_writes_nothing(numbers):
+def test_a_function_that_returns_its_argument_changes_not_even_the_ttl(numbers):
     version = numbers.put_if("k", [1], absent=True)
-    assert numbers.modify("k", lambda old: old) == [1]
+    assert numbers.modify("k", lambda old: old or [2], ttl=5) == [1]
     assert numbers.modify("absent", lambda old: old, ttl=5) is None
-    assert (numbers.get_latest("k").version, numbers.get_latest("absent")) == (version, None)
+    assert (numbers.get_latest("k"), numbers.get_latest("absent")) == (([1], version, 0), None)
 
 
 def test_a_function_that_forgets_to_return_is_refused(numbers):
@@ -95,6 +94,11 @@ def test_a_function_that_forgets_to_return_is_refused(numbers):
     with pytest.raises(TypeError, match="DELETE"):
         numbers.modify("k", lambda old: old.append(2))
     assert numbers.get_latest("k").value == [1]
+
+
+def test_the_blocking_client_refuses_a_coroutine_function(numbers):
+    with pytest.raises(TypeError, match="AsyncClient"):
+        numbers.modify("k", lambda _: asyncio.sleep(0))
 
 
 @pytest.mark.parametrize("error", [LookupError, kvclient.ConditionFailed, kvclient.Uncertain])
@@ -139,7 +143,7 @@ def test_endless_conflicts_back_off_and_time_out_without_a_write(nodes, numbers)
 
 
 def test_a_function_that_outlasts_the_timeout_is_not_written(nodes, numbers):
-    with pytest.raises(kvclient.Timeout):
+    with pytest.raises(kvclient.Timeout, match="function"):
         numbers.modify("k", lambda _: nodes.sleep(6) or 1)
     assert numbers.get_latest("k") is None
 
