@@ -61,7 +61,8 @@ def run(words: list[str]) -> int:
             # gRPC's log lines add nothing to the CLI's own error message.
             os.environ["GRPC_VERBOSITY"] = "NONE"
         _open_streams()
-        warnings.filterwarnings("ignore", "scans take no patterns")  # The commands print a note.
+        # The commands' own output says these things.
+        warnings.filterwarnings("ignore", r"scans take no patterns|touch\(\) without ttl=")
         from kvnode.cli import dispatch, errors  # noqa: PLC0415 (after the signal handlers)
 
     try:

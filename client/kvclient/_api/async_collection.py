@@ -22,6 +22,7 @@ from kvclient._calls.formats import JSON, TEXT, Format, T, codec_format, decode_
 from kvclient._calls.scan_position import Watch
 from kvclient._calls.validation import Key
 from kvclient._sessions.session import Session
+from kvclient.errors import KVError
 from kvclient.results import Claimed
 from kvproto import kv_pb2 as pb
 
@@ -269,10 +270,16 @@ class AsyncCollection(CollectionAdvice, AsyncClaims):
         )
         await self._connection.finish(invalidation, timeout, self._session)
         responses.require_answer(invalidation)
-        while keys := await _next_batch(listing):
-            deleted += len(
-                await self.delete_many(keys, w=w, consistency=consistency, timeout=timeout)
-            )
+        try:
+            while keys := await _next_batch(listing):
+                deleted += len(
+                    await self.delete_many(keys, w=w, consistency=consistency, timeout=timeout)
+                )
+        except KVError as error:
+            if deleted:
+                error.outcome = "uncertain"
+                error.args = (f"deleted only {deleted:,} entries, so repeat the call: {error}",)
+            raise
         return deleted
 
     async def clear(self, *, timeout: float | None = None) -> None:

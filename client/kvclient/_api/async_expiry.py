@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 
+from kvclient._base.caller import warn_caller
 from kvclient._base.ttl import TTL, ExpiresAt
 from kvclient._calls import validation
 from kvclient._calls.async_connection import AsyncConnection
@@ -43,7 +44,7 @@ class AsyncExpiry(KeyspaceView[AsyncConnection]):
         Args:
             key: The key, as str or bytes.
             ttl: The new TTL, as for `put`. Defaults to the keyspace's TTL; if the keyspace has
-                none, the value no longer expires.
+                none, the value no longer expires, and the call issues a RuntimeWarning.
             w: Acknowledgements to wait for. Defaults to the keyspace's w.
             consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
@@ -59,7 +60,16 @@ class AsyncExpiry(KeyspaceView[AsyncConnection]):
         operation = validation.touch(
             self._name, key, w, consistency=consistency, ttl=ttl, collection=self._collection
         )
-        return await self._connection.finish_steps(self._touched(operation), timeout, self._session)
+        connection = self._connection
+        exists = await connection.finish_steps(self._touched(operation), timeout, self._session)
+        if ttl is None and exists:
+            keyspace = connection.topology.keyspaces.get(self._name)
+            if keyspace is not None and not keyspace.ttl_ms:
+                warn_caller(
+                    "touch() without ttl= removes the key's expiry, because its keyspace has no "
+                    "default TTL: pass ttl=seconds to renew the key, or ttl=math.inf"
+                )
+        return exists
 
     def _touched(self, touch: Operation) -> Steps[bool]:
         connection, ttl = self._connection, touch.ttl_ms

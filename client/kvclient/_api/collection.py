@@ -23,6 +23,7 @@ from kvclient._calls.scan_iterators import Listing
 from kvclient._calls.scan_position import Watch
 from kvclient._calls.validation import Key
 from kvclient._sessions.session import Session
+from kvclient.errors import KVError
 from kvclient.results import Claimed
 from kvproto import kv_pb2 as pb
 
@@ -270,8 +271,16 @@ class Collection(CollectionAdvice, Claims):
         )
         self._connection.finish(invalidation, timeout, self._session)
         responses.require_answer(invalidation)
-        while keys := _next_batch(listing):
-            deleted += len(self.delete_many(keys, w=w, consistency=consistency, timeout=timeout))
+        try:
+            while keys := _next_batch(listing):
+                deleted += len(
+                    self.delete_many(keys, w=w, consistency=consistency, timeout=timeout)
+                )
+        except KVError as error:
+            if deleted:
+                error.outcome = "uncertain"
+                error.args = (f"deleted only {deleted:,} entries, so repeat the call: {error}",)
+            raise
         return deleted
 
     def clear(self, *, timeout: float | None = None) -> None:

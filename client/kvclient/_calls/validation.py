@@ -11,11 +11,13 @@ are copied. A `collection` argument names the key's collection, and is empty if 
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import repeat
 from typing import Any, TypeAlias, cast
 
 from kvclient._base.advice import warn_of_pattern, wrong_key, wrong_value
+from kvclient._base.caller import warn_caller
 from kvclient._base.key_names import Entry, Name
 from kvclient._base.tracing import trace_request
 from kvclient._base.ttl import NO_EXPIRY, TTL, ExpiresAt, Lifetime, ttl_seconds
@@ -41,6 +43,7 @@ Items: TypeAlias = (
 Mapping's key type as invariant.
 """
 
+_YEAR_S = 365 * 86_400
 _LEAST_KEY = b"\0"
 """No key sorts before this one. It is sent for an empty upper bound, because on the wire an empty
 `end` cannot be distinguished from a missing one, and means no bound."""
@@ -329,6 +332,11 @@ def ttl_milliseconds(ttl: TTL) -> Lifetime:
     ttl = ttl_seconds(ttl)
     if math.isnan(ttl) or not 0 < ttl <= TTL_S:
         raise InvalidRequest(f"ttl must be above 0 and at most {TTL_S:g} s, got {ttl:g}")
+    if ttl > _YEAR_S and abs(ttl - time.time()) < _YEAR_S:
+        warn_caller(
+            "ttl is a number of seconds, but looks like a Unix time: pass the time that remains, "
+            "or kvclient.ExpiresAt(milliseconds)"
+        )
     return max(1, round(ttl * 1000))
 
 

@@ -1,12 +1,14 @@
-"""modify and a collection's clear on real nodes: concurrent clients, a dead node, and TTLs."""
+"""modify, clear and touch on real nodes: concurrent clients, a dead node, faults and TTLs."""
 
 import threading
+import warnings
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
 
 import kvclient
+from kvclient.testing import Cluster
 
 pytestmark = pytest.mark.slow
 
@@ -45,3 +47,52 @@ def test_clear_empties_one_collection_and_modify_starts_again(trio):
         assert room.clear() is None
         assert (room.count(), other.get("k"), db.get("room")) == (0, b"stays", b"stays")
         assert room.modify("seat", lambda old: [old]) == [None]
+
+
+@pytest.fixture(scope="module")
+def kit():
+    with Cluster(1) as started:
+        yield started
+
+
+@pytest.mark.parametrize("resolves", [True, False])
+def test_the_kit_finds_a_blind_retry_of_modify(kit, resolves):
+    wrong, uncertain = [], []
+    with kit.client() as db:
+        add = lambda: db.as_json().modify("k", lambda old: (old or 0) + 1)  # noqa: E731
+        for fault in kit.each_fault():
+            with fault:
+                try:
+                    add()
+                except kvclient.Uncertain as error:
+                    uncertain.append(fault.outcome)
+                    (error.resolve if resolves else add)()
+                except kvclient.KVError:
+                    add()
+            wrong += [fault.outcome] * (db.get("k") != b"1")
+    assert len(uncertain) == 2 and all("until the timeout" in each for each in uncertain)
+    assert wrong == ([] if resolves else ["uncertain until the timeout, and applied"])
+
+
+def test_a_clear_that_fails_halfway_does_not_claim_that_it_had_no_effect(kit):
+    outcomes = set()
+    with kit.client() as db:
+        room = db.collection("room")
+        for fault in kit.each_fault():
+            room.put_many((f"{number}", b"") for number in range(1_001))
+            try:
+                with fault:
+                    room.clear()
+            except kvclient.KVError as error:
+                if room.count() == 1:
+                    outcomes.add(error.outcome)
+    assert outcomes == {"uncertain"}
+
+
+def test_a_touch_without_a_ttl_warns_only_if_it_removes_the_expiry(trio):
+    with trio.client() as db, warnings.catch_warnings(action="always", record=True) as shown:
+        db.create_keyspace("logins", ttl=60)
+        for each in (db, db.keyspace("logins")):
+            each.put("login", b"ada", ttl=10)
+            assert each.touch("login", ttl=20) and not each.touch("absent") and each.touch("login")
+        assert len([each for each in shown if "touch()" in str(each.message)]) == 1

@@ -5,6 +5,7 @@ import itertools
 import operator
 import pickle
 import re
+import time
 import warnings
 from dataclasses import astuple, make_dataclass
 
@@ -133,6 +134,7 @@ def warned(attempt, *arguments):
         (lambda db: bool(db.keys(prefix="user:")), True, "count()"),
         (lambda _: bool(kvclient.AsyncClient("127.0.0.1:1").collection("c")), True, "count()"),
         (lambda _: bool(kvclient.AsyncClient("127.0.0.1:1").hash("h")), True, "exists()"),
+        (lambda db: db.put("k", b"v", ttl=time.time() + 60) is None, False, "ExpiresAt"),
         (lambda db: db.keys("user:*") is None, False, "prefix='user:'"),
         (lambda db: db.as_text().items("*") is None, False, "leave it out"),
         (lambda db: db.collection("c").keys("user:*") is None, False, "prefix='user:'"),
@@ -155,7 +157,7 @@ def test_a_pattern_as_the_prefix_of_the_feed_warns(db):
 def test_ordinary_uses_do_not_warn(db):
     def use():
         db.keys("a*b")
-        return all([db, db.as_json(), db.put("k", b"v"), db.delete("k").acked_by])
+        return all([db, db.as_json(), db.put("k", b"v", ttl=1e8), db.delete("k").acked_by])
 
     assert warned(use) == (True, "")
 
