@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Hashable
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from inspect import iscoroutine
@@ -28,7 +28,7 @@ from kvclient._calls.async_connection_base import LEAST_S
 from kvclient._calls.formats import BYTES, Format, T
 from kvclient._calls.update_loop import DELETE
 from kvclient._calls.validation import Key
-from kvclient.errors import ConditionFailed, Timeout, Uncertain, unrepeatable
+from kvclient.errors import ConditionFailed, InvalidRequest, Timeout, Uncertain, unrepeatable
 from kvproto.formats.reasons import Reason
 from kvproto.process.real_time import monotonic
 
@@ -200,7 +200,15 @@ class _Modification(Generic[T]):
                 "the function of modify() returned None: return the new value, even if it was "
                 "changed in place, or kvclient.DELETE to delete the key"
             )
-        return stored if new is None else None if new is DELETE else encode(new)
+        if new is None or new is DELETE:
+            return stored if new is None else None
+        encoded = encode(new)
+        if new is old and encoded != stored and not self.keep_ttl:
+            # Another program's encoding of the same value must not get a new TTL either.
+            (before,), encode = self.value_format.decode_for_rewrite(self.key, found)
+            with suppress(TypeError, InvalidRequest):
+                return stored if encode(before) == encoded else encoded
+        return encoded
 
     def _write(self, value: bytes | None, version: int) -> _Write:
         if value is None:

@@ -82,11 +82,13 @@ def test_the_ttl_is_kept_unless_one_is_given(numbers, options, when_created, whe
         assert numbers.get_latest(key).expires_ms == (seconds and START_MS + 1000 * seconds)
 
 
-def test_a_function_that_returns_its_argument_changes_not_even_the_ttl(numbers):
-    version = numbers.put_if("k", [1], absent=True)
+@pytest.mark.parametrize("stored", [b"[1]", b"[ 1 ]"])
+def test_a_function_that_returns_its_argument_changes_not_even_the_ttl(numbers, stored):
+    version = numbers.raw.put_if("k", stored, absent=True)
     assert numbers.modify("k", lambda old: old or [2], ttl=5) == [1]
     assert numbers.modify("absent", lambda old: old, ttl=5) is None
     assert (numbers.get_latest("k"), numbers.get_latest("absent")) == (([1], version, 0), None)
+    assert numbers.modify("k", lambda old: old.append(2) or old, ttl=5) == [1, 2]
 
 
 def test_a_function_that_forgets_to_return_is_refused(numbers):
