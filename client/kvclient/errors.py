@@ -101,7 +101,10 @@ class UnknownKeyspace(KVError):
 
 
 class Unavailable(KVError):
-    """Too few nodes could be reached. The request had no effect."""
+    """Too few nodes could be reached. The request had no effect.
+
+    If a collection's `clear` or `delete_range` has deleted some entries, `outcome` is `uncertain`.
+    """
 
     default_outcome = "not applied"
     default_retry_safe = True

@@ -22,7 +22,7 @@ from kvclient._calls.formats import JSON, TEXT, Format, T, codec_format, decode_
 from kvclient._calls.scan_position import Watch
 from kvclient._calls.validation import Key
 from kvclient._sessions.session import Session
-from kvclient.errors import KVError
+from kvclient.errors import KVError, Uncertain
 from kvclient.results import Claimed
 from kvproto import kv_pb2 as pb
 
@@ -290,8 +290,13 @@ class AsyncCollection(CollectionAdvice, AsyncClaims):
 
         Raises:
             KVError: A request failed. Some entries may be gone; call it again to delete the rest.
+                The `resolve` of an Uncertain does that too.
         """
-        await self.delete_range(timeout=timeout)
+        try:
+            await self.delete_range(timeout=timeout)
+        except Uncertain as error:
+            error.resolver = lambda left_s: self.clear(timeout=left_s)
+            raise
 
     async def claim(self, *, timeout: float | None = None) -> Claimed[bytes, bytes] | None:
         """Remove one of the first entries and return it. Each entry goes to at most one caller.

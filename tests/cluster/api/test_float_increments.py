@@ -87,3 +87,12 @@ def test_a_float_is_added_to_a_number_that_no_counter_can_hold(kit):
         assert db.hash("till").incr("large", 1e30) == 1e30
         with pytest.raises(kvclient.InvalidRequest, match="not a float"):
             db.hash("till").incr("text", 0.5)
+
+
+def test_an_int_can_be_added_to_a_field_with_a_fraction_but_not_to_text(trio):
+    with trio.client() as db:
+        fields = db.hash("mixed")
+        fields["text"] = b"a.b"
+        assert [fields.incr("n", by) for by in (0.5, 3, 0.5, 1)] == [0.5, 3.5, 4.0, 5]
+        with pytest.raises(kvclient.InvalidRequest):
+            fields.incr("text", 3)

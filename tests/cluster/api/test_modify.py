@@ -75,7 +75,7 @@ def test_the_kit_finds_a_blind_retry_of_modify(kit, resolves):
 
 
 def test_a_clear_that_fails_halfway_does_not_claim_that_it_had_no_effect(kit):
-    outcomes = set()
+    outcomes, left = set(), set()
     with kit.client() as db:
         room = db.collection("room")
         for fault in kit.each_fault():
@@ -86,7 +86,10 @@ def test_a_clear_that_fails_halfway_does_not_claim_that_it_had_no_effect(kit):
             except kvclient.KVError as error:
                 if room.count() == 1:
                     outcomes.add(error.outcome)
-    assert outcomes == {"uncertain"}
+                if isinstance(error, kvclient.Uncertain):
+                    error.resolve()
+                    left.add(room.count())
+    assert (outcomes, left) == ({"uncertain"}, {0})
 
 
 def test_a_touch_without_a_ttl_warns_only_if_it_removes_the_expiry(trio):

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from fractions import Fraction
 from typing import Any, overload
 
 from kvclient._api.containers.async_base import AsyncContainer
@@ -24,6 +25,7 @@ from kvclient._calls.members import (
 )
 from kvclient._calls.validation import Key
 from kvclient.errors import InvalidRequest
+from kvproto.formats.amounts import amount_in
 from kvproto.policy.counter_writers import TOTAL_MAX
 
 
@@ -199,7 +201,7 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
             timeout: Seconds for the whole call, including retries.
 
         Returns:
-            The new number, of the same type as `by`.
+            The new number. It is a float if `by` is one, or if the field has a fraction.
 
         Raises:
             Uncertain: The call may have been applied. `resolve` completes it, and counts it once.
@@ -217,7 +219,12 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
                 return await self._complete(FieldIncrement(pipeline.request, ttl), number, timeout)
             except InvalidRequest:
                 if kind is int:  # A conditional write can add floats that a counter cannot.
-                    raise
+                    stored = await self._read("HGET", words[1], timeout=timeout)
+                    if not isinstance(amount_in(stored or b""), Fraction) or float(by) != by:
+                        raise
+                    return await self.incr(
+                        field, float(by), ttl=ttl, keep_ttl=keep_ttl, timeout=timeout
+                    )
         return await self._complete(pipeline, number, timeout)
 
     async def discard(

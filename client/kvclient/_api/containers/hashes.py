@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from fractions import Fraction
 from typing import Any, overload
 
 from kvclient._api.containers.base import Container
@@ -25,6 +26,7 @@ from kvclient._calls.members import (
 )
 from kvclient._calls.validation import Key
 from kvclient.errors import InvalidRequest
+from kvproto.formats.amounts import amount_in
 from kvproto.policy.counter_writers import TOTAL_MAX
 
 
@@ -198,7 +200,7 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
             timeout: Seconds for the whole call, including retries.
 
         Returns:
-            The new number, of the same type as `by`.
+            The new number. It is a float if `by` is one, or if the field has a fraction.
 
         Raises:
             Uncertain: The call may have been applied. `resolve` completes it, and counts it once.
@@ -216,7 +218,10 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
                 return self._complete(FieldIncrement(pipeline.request, ttl), number, timeout)
             except InvalidRequest:
                 if kind is int:  # A conditional write can add floats that a counter cannot.
-                    raise
+                    stored = self._read("HGET", words[1], timeout=timeout)
+                    if not isinstance(amount_in(stored or b""), Fraction) or float(by) != by:
+                        raise
+                    return self.incr(field, float(by), ttl=ttl, keep_ttl=keep_ttl, timeout=timeout)
         return self._complete(pipeline, number, timeout)
 
     def discard(
