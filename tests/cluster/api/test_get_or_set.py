@@ -98,7 +98,7 @@ def test_a_value_in_another_format_is_replaced_unless_it_is_invalidated(trio):
     with trio.client(timeout=60) as db:
         view = db.as_json()
         db.put("pickled", b"\x80")
-        assert view.get_or_set("pickled", lambda: db.delete("pickled") and 1) == 1
+        assert view.get_or_set("pickled", lambda: db.delete("pickled").acked_by and 1) == 1
         assert db.get("pickled") is None
         db.put("pickled", b"\x80")
         assert view.get_or_set("pickled", lambda: 2) == view.get("pickled") == 2
@@ -129,7 +129,7 @@ def test_siblings_and_collections_keep_only_the_invalidation(trio):
         db.create_keyspace("siblings", resolve="siblings", ttl=600)
         wait_for_topology(db)
         mine, theirs = (each.keyspace("siblings").collection("c") for each in (db, other))
-        assert mine.get_or_set("k", lambda: theirs.delete("k") and b"stale") == b"stale"
+        assert mine.get_or_set("k", lambda: theirs.delete("k").acked_by and b"stale") == b"stale"
         assert mine.get_or_set("k", lambda: theirs.put("k", b"new") and b"stale") == b"new"
         theirs.delete("k")
         assert mine.get_or_set("k", lambda: b"fresh") == theirs.get("k") == b"fresh"
@@ -207,5 +207,8 @@ def test_a_miss_does_not_wait_for_a_lock_that_has_no_majority():
         nodes.kill("n2")
         until(lambda: nodes.metric("n1", "peers_up") == 0)
         for key in "abcd":
-            assert cache.get_or_set(key, lambda key=key: cache.delete(key) and b"stale") == b"stale"
+            assert (
+                cache.get_or_set(key, lambda key=key: cache.delete(key).acked_by and b"stale")
+                == b"stale"
+            )
             assert cache.get_or_set(key, lambda: b"v") == cache.get(key) == b"v"

@@ -43,7 +43,7 @@ WRITES = {
     "marked": (lambda db: db.put("k", MARKED) and MARKED, lambda db: db["k"], MARKED),
     "large": (lambda db: bool(db.put("k", LARGE)), lambda db: db["k"] == LARGE, True),
     "json": (lambda db: db.as_json().put("k", [1]) and [1], lambda db: db.as_json()["k"], [1]),
-    "delete": (lambda db: bool(db.delete("old")), lambda db: "old" not in db, True),
+    "delete": (lambda db: bool(db.delete("old").acked_by), lambda db: "old" not in db, True),
     "touch": (lambda db: db.touch("old", ttl=60), lambda db: db.ttl("old") <= 61, True),
     "expire": (lambda db: db.touch("k", ttl=ExpiresAt(1)), lambda db: "k" in db, False),
     "incr": (lambda db: db.incr("k", 5, ttl=60), lambda db: db.ttl("k") <= 61 and int(db["k"]), 5),

@@ -26,14 +26,14 @@ from kvnode.core.messages.events import NodeNumber
 from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.redis.state.terms import NO_TERMS, Terms
 from tests.sim.checks.excuses import ALL, Finding, Granted, Rule
-from tests.sim.checks.history import OK
+from tests.sim.checks.history import OK, UNCERTAIN
 from tests.sim.checks.story import brief_record
 from tests.sim.checks.typed_checks import ADDS, POPS, READS, REMOVALS, MemberRules
 from tests.sim.checks.typed_history import Command, TypedHistory
 from tests.sim.checks.typed_queues import MOVED, QueueRules, Run, check_order, check_runs, item_of
 from tests.sim.workloads.plan import Operation
 from tests.sim.world.cluster import Cluster
-from tests.sim.world.redis_front import Connection, ConnectionLost
+from tests.sim.world.redis_front import Connection
 
 KINDS = ("redis", "redis_watch")
 HEALING_S = 60
@@ -118,8 +118,10 @@ class TypedWorkloads:
             self._written_before[commands[1].words[2]] = commands[0]
 
         def on_reply(command: Command, reply: Any) -> None:
-            if expiry is not None:  # A write that fails may have stored its TTL.
-                expiry.end(ConnectionLost() if isinstance(reply, Exception) else None, world.now_us)
+            if expiry is not None:
+                expiry.end(reply if isinstance(reply, Exception) else None, world.now_us)
+                if expiry.outcome != OK and not str(reply).startswith("WRONGTYPE"):
+                    expiry.outcome = UNCERTAIN  # A write that fails may have stored its TTL.
             self._on_reply(command, reply)
             if command is commands[-1]:
                 connection.hang_up()

@@ -135,6 +135,10 @@ def _rows_of_keys(cls: str, open_: Callable) -> Iterator[Row]:
             "put_if", lambda x, k: x.put_if(k, new, absent=True), ANY, b"new value",
             on=(register, None),
         ),
+        row(
+            "modify", lambda x, k: x.modify(k, lambda value: value + new), old + new,
+            b"oldnew value", on=(register, b"old"), request=b"new value",
+        ),
         row("delete_if", lambda x, k: x.delete_if(k, equals=old), ANY, None, on=(register, b"old")),
         row("next_number", lambda x, k: x.next_number(k), 1, b"1", on=(register, None)),
     ]  # fmt: skip
@@ -146,6 +150,7 @@ def _rows_of_keys(cls: str, open_: Callable) -> Iterator[Row]:
         rows += [
             row("count", lambda x, _k: x.count(), 2),
             row("delete_range", lambda x, _k: x.delete_range(), 2, {}, request=b":2"),
+            row("clear", lambda x, _k: x.clear(), None, {}, request=b":2"),
             row("claim", lambda x, _k: x.claim().value, old, {"2": b"old"}, request=b"old"),
         ]  # fmt: skip
     yield from (each for each in rows if hasattr(getattr(kvclient, cls), each.method.split(".")[1]))
