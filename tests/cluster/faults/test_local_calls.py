@@ -28,7 +28,7 @@ CONDITIONAL = (
     ".get_latest", ".put_if", ".delete_if", ".next_number", ".claim", ".lock", "Lease.",
     ".setdefault", ".keep_highest", ".keep_lowest", "SortedSet.incr", ".incr float", ".pop_min",
     ".pop_max", "RemoteSet.pop", "List.pop", "List.move", "List.remove", "List.put",
-    "List.__setitem__", "run_commands script",
+    "List.__setitem__", ".modify", "run_commands script",
 )  # fmt: skip
 """Parts of the names of the rows that need a global majority, as docs/operate/regions.md says."""
 SESSION = "django.contrib.sessions.cachecookie"
