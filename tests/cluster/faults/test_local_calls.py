@@ -26,7 +26,7 @@ SETTINGS = f"[keyspace.default]\n{LOCAL}[keyspace.scanned]\n{LOCAL}"
 SETTINGS += f"[keyspace.fed]\n{LOCAL}feed = 600\n"
 CONDITIONAL = (
     ".get_latest", ".put_if", ".delete_if", ".next_number", ".claim", ".lock", "Lease.",
-    ".setdefault", ".keep_highest", ".keep_lowest", "SortedSet.incr", ".incr float", ".pop_min",
+    ".setdefault", ".keep_highest", ".keep_lowest", "SortedSet.incr", ".pop_min",
     ".pop_max", "RemoteSet.pop", "List.pop", "List.move", "List.remove", "List.put",
     "List.__setitem__", ".modify", "run_commands script",
 )  # fmt: skip
