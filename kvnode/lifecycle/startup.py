@@ -44,7 +44,7 @@ from kvnode.core.ring.features import PeerLevels
 from kvnode.core.ring.topology import FIRST_EPOCH, Member, NodeId, Topology
 from kvnode.core.settings import Limits
 from kvnode.core.tasks.failures import JobFailures
-from kvnode.lifecycle.store_completeness import Marker, judge
+from kvnode.lifecycle.store_completeness import Completeness, Marker, judge
 from kvnode.runtime.clock import wall_ms as this_wall_ms
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.known_peers import KnownPeers, known_peers
@@ -142,8 +142,8 @@ def start_incarnation(
     peers = KnownPeers(node, identity.id, engine)
     peers.load()
     identity.start_incarnation()
-    mark = judge(engine, marker, topology, boot=start.boot)
-    _mark_unproven(node, engine, mark, are_trees_whole=are_trees_whole)
+    completeness = judge(engine, marker, topology, boot=start.boot)
+    _mark_unproven(node, engine, completeness, are_trees_whole=are_trees_whole)
     return StartedNode(node, identity, peers)
 
 
@@ -247,23 +247,22 @@ def _known_agreement(
 
 
 def _mark_unproven(
-    node: Node, engine: Engine, mark: bytes | None, *, are_trees_whole: bool
+    node: Node, engine: Engine, completeness: Completeness, *, are_trees_whole: bool
 ) -> None:
     """Mark the partitions and Merkle trees that cannot be trusted, and sync that before serving."""
     replica, batch = node.replica, WriteBatch()
-    replica.proofs.lost.load(scan_all(engine, Family.META, LOST, LOST_END))
+    replica.proofs.load(completeness.unproven, scan_all(engine, Family.META, LOST, LOST_END))
     unchecked, unreadable = _required(engine, "the record of damage", [UNCHECKED, UNREADABLE])
-    if mark == b"":
-        replica.mark_unproven(Partition(each) for each in range(node.topology.partitions))
-    else:
-        replica.proofs.load(mark)
-    damage = replica.proofs.lost.after_damage(decode_spans(unreadable)) if unreadable else {}
-    if damage:
+    if completeness.may_lack_writes:
+        partitions = map(Partition, range(node.topology.partitions))
+        replica.mark_unproven(partitions, None if completeness.unproven == b"" else ())
+    missing = decode_spans(unreadable) if unreadable else ()
+    if damage := replica.proofs.lost.partitions_in(missing):
         # Older records may show in place of the lost ones.
         unchecked = ONLY_UNPROVEN if unchecked is None else unchecked
         batch.put(Family.META, UNCHECKED, unchecked)
         batch.delete(Family.META, UNREADABLE)
-        replica.mark_unproven(damage, damage)
+        replica.mark_unproven(damage, missing)
         for partition in damage:
             replica.trees.mark_unknown(partition)
     if unchecked == b"":

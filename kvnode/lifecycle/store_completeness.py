@@ -20,7 +20,7 @@ import json
 import logging
 from contextlib import suppress
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.base.spans import EVERYTHING
@@ -57,12 +57,21 @@ class Marker(Protocol):
         ...
 
 
+class Completeness(NamedTuple):
+    """What a store that was just opened may be missing."""
+
+    unproven: bytes | None
+    """The bitmap of unproven partitions. It is b"" if the store vouches for none of its ranges."""
+    may_lack_writes: bool
+    """Whether all partitions become unproven, even if the store is intact."""
+
+
 def this_boot(boot_id: Path = BOOT_ID) -> bytes:
     """Return the id of the machine's current boot, or b"" if the system has none."""
     return boot_id.read_bytes() if boot_id.exists() else b""
 
 
-def judge(engine: Engine, marker: Marker, topology: Topology, *, boot: bytes) -> bytes | None:
+def judge(engine: Engine, marker: Marker, topology: Topology, *, boot: bytes) -> Completeness:
     """Decide and durably record whether a store that was just opened has all acknowledged writes.
 
     Args:
@@ -70,10 +79,6 @@ def judge(engine: Engine, marker: Marker, topology: Topology, *, boot: bytes) ->
         marker: The store's clean-stop marker, which this call clears.
         topology: The current topology, for the durability and quorums of its keyspaces.
         boot: The result of `this_boot`.
-
-    Returns:
-        The encoded set of partitions that may be missing writes (unproven): None for no partition,
-        and b"" for all.
     """
     was_clean = marker.take_clean_stop()
     names = [_BOOT, UNPROVEN, _PROMISE, _QUORUMS]
@@ -88,10 +93,10 @@ def judge(engine: Engine, marker: Marker, topology: Topology, *, boot: bytes) ->
     batch.put(Family.META, _QUORUMS, quorums)
     batch.put(Family.META, _BOOT, boot)
     batch.put(Family.META, _PROMISE, promises)
-    mark = unproven if isinstance(unproven, bytes) else None
-    if not (is_whole and are_shown) or engine.damage or isinstance(unproven, ReadFailure):
-        mark = _ALL
-        mark_all_unproven(batch)
+    mark = _ALL if engine.damage or isinstance(unproven, ReadFailure) else unproven
+    may_lack_writes = mark == _ALL or not (is_whole and are_shown)
+    if may_lack_writes:
+        mark_all_unproven(batch)  # The caller replaces this with the exact state.
     if engine.damage:
         batch.put(Family.META, UNCHECKED, b"")
         if has_loss(engine.damage):
@@ -103,7 +108,7 @@ def judge(engine: Engine, marker: Marker, topology: Topology, *, boot: bytes) ->
     if engine.damage:
         log.error("store_damaged what=%s", described(engine.damage))
         engine.forget_damage()
-    return mark
+    return Completeness(mark, may_lack_writes)
 
 
 def _judge_quorums(noted: bytes | ReadFailure | None, topology: Topology) -> tuple[bool, bytes]:

@@ -13,7 +13,7 @@ from pathlib import Path
 from kvnode.storage.durable import remove_file, write_file
 
 _FILE = "kvnode-damage"
-_LOSS = "lost: "
+LOSS = "lost: "
 
 
 def note_damage(path: Path, damage: Sequence[str]) -> None:
@@ -28,17 +28,17 @@ def add_damage(path: Path, what: str) -> None:
 
 def add_loss(path: Path, what: str) -> None:
     """Record damage that may have cost records, at places that are not known."""
-    add_damage(path, _LOSS + what)
+    add_damage(path, LOSS + what)
 
 
 def has_loss(damage: Sequence[str]) -> bool:
     """Return whether recorded damage includes a line of `add_loss`."""
-    return any(line.startswith(_LOSS) for line in damage)
+    return any(line.startswith(LOSS) for line in damage)
 
 
 def described(damage: Sequence[str]) -> str:
     """Return recorded damage as a text for operators."""
-    return "; ".join(line.removeprefix(_LOSS) for line in damage)
+    return "; ".join(line.removeprefix(LOSS) for line in damage)
 
 
 def known_damage(path: Path) -> tuple[str, ...]:

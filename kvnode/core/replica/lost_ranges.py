@@ -5,19 +5,21 @@ A rebuild reports the ranges that it could not read, and their partitions become
 the peer held, so only the ranges remain that the peer cannot vouch for either. A range that remains
 when the partition is proven is *lost*: no replica can say that a key in it is absent.
 
-A replica that is new or was wiped vouches for nothing, and takes over the ranges of its peers, so a
+A store that is unproven but intact, as after a power failure, still vouches for its ranges. One
+that is new, wiped or rolled back vouches for nothing, and takes over the ranges of its peers, so a
 loss survives rebalancing. If no replica has a range, as after all disks were replaced, nothing is
 reported. An operator ends a loss by *accepting* it. The replica then vouches for the range again,
 which later comparisons pass on to the others. A cache has no lost ranges, because it may miss.
 
     key in Family.META: "lost/" | u32 partition
     value, also sent to peers: JSON {stored keyspace name: [[start, end], ...]}, in hexadecimal
+    stored value if the partition is unproven, but the replica vouches for all of it: {}
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from typing import TypeAlias
 
 from kvnode.core.base.batch import Family, WriteBatch
@@ -34,6 +36,7 @@ UNREADABLE = b"unreadable"
 LOST, LOST_END = b"lost/", b"lost0"
 LOSS = f"the data may have been lost to disk damage on all its replicas. {LOSS_ADVICE}"
 """The message of a request that fails because it has found nothing in a lost range."""
+_INTACT = b"{}"
 _TOKEN_BYTES = TOKEN_BITS // 8
 _SPANS_MAX = 64
 """The most ranges of one keyspace in one partition. Further ones are joined to their neighbours."""
@@ -101,34 +104,26 @@ class LostRanges:
 
     # ---- changes -------------------------------------------------------------------------
 
-    def after_damage(self, spans: Spans) -> dict[Partition, Report]:
-        """Return the new report of each partition that has lost a part of these ranges.
+    def partitions_in(self, spans: Spans) -> list[Partition]:
+        """Return the partitions that overlap these ranges."""
+        partitions = map(Partition, range(self._topology.partitions))
+        return [each for each in partitions if intersection(spans, (self._bounds(each),))]
 
-        The caller must mark the partitions as unproven, and then pass the result to `on_damage`.
-        """
-        reports = {}
-        for partition in map(Partition, range(self._topology.partitions)):
-            whole = (self._bounds(partition),)
-            if here := intersection(spans, whole):
-                reports[partition] = report = dict[str, Spans]()
-                for name in (keyspace.stored for keyspace in self._keyspaces(partition)):
-                    own = (each for each in here if _may_hold(each, name))
-                    before = self._doubts(partition, name)
-                    report[name] = whole if before is None else union(before, own)
-        return reports
-
-    def on_damage(self, reports: Mapping[Partition, Report]) -> None:
-        """Take over the result of `after_damage`."""
-        for partition, report in reports.items():
-            if self._number in self._topology.holders(partition, self._topology.replicas):
-                self.damaged.add(partition)
-                self._set(partition, report)
-
-    def on_unproven(self, partition: Partition) -> None:
-        """Stop vouching for a partition in which any record may be missing."""
-        if (report := self.reports.get(partition)) is not None:
-            whole = (self._bounds(partition),)
+    def on_unproven(self, partition: Partition, missing: Spans | None, *, was_proven: bool) -> None:
+        """Stop vouching for the `missing` ranges of a partition, or for all of it if None."""
+        whole, report = (self._bounds(partition),), dict(self.reports.get(partition, {}))
+        if missing is None:
             self._set(partition, {name: whole for name, spans in report.items() if spans})
+            return
+        if here := intersection(missing, whole):
+            self.damaged.add(partition)
+        for name in (keyspace.stored for keyspace in self._keyspaces(partition)):
+            if was_proven or name in report:
+                own = (each for each in here if _may_hold(each, name))
+                report[name] = union(report.get(name, ()), own)
+            elif here:
+                report[name] = whole
+        self._set(partition, report)
 
     def on_proven(self, partition: Partition) -> None:
         """Keep only the ranges that remain now that the partition has caught up."""
@@ -182,18 +177,25 @@ class LostRanges:
     # ---- storage -------------------------------------------------------------------------
 
     def load(self, pairs: Iterable[tuple[bytes, bytes]]) -> None:
-        """Load the stored reports at startup."""
+        """Load the stored reports at startup, once the unproven partitions are known."""
         for key, data in pairs:
             partition = Partition(int.from_bytes(key.removeprefix(LOST)))
+            if data == _INTACT:
+                self.reports[partition] = self._intact(partition)
+                continue
             self.reports[partition] = decode_report(data)
+            if not self._is_proven(partition):
+                self.damaged.add(partition)
 
     def save(self, batch: WriteBatch) -> None:
         """Add the changes to a write batch."""
         partitions, self.unsaved = sorted(self.unsaved), set()
         for partition in partitions:
-            key = LOST + partition.to_bytes(4)
-            if partition in self.damaged or any(self.reports.get(partition, {}).values()):
+            key, report = LOST + partition.to_bytes(4), self.reports.get(partition, {})
+            if partition in self.damaged or any(report.values()):
                 batch.put(Family.META, key, self.encoded(partition))
+            elif report and report == self._intact(partition):
+                batch.put(Family.META, key, _INTACT)
             else:
                 batch.delete(Family.META, key)
 
@@ -213,6 +215,9 @@ class LostRanges:
         """Return the ranges that this replica cannot vouch for, or None if it knows nothing."""
         unlisted = () if self._is_proven(partition) else None
         return self.reports.get(partition, {}).get(keyspace, unlisted)
+
+    def _intact(self, partition: Partition) -> Report:
+        return {keyspace.stored: () for keyspace in self._keyspaces(partition)}
 
     def _keyspaces(self, partition: Partition) -> list[Keyspace]:
         return [

@@ -20,13 +20,14 @@ ranges that none of them has (kvnode.core.replica.lost_ranges).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 
 from kvnode.core.base.batch import Family, WriteBatch
+from kvnode.core.base.spans import Spans
 from kvnode.core.keys import Partition
 from kvnode.core.messages.events import NodeNumber
 from kvnode.core.replica.fences import Fences
-from kvnode.core.replica.lost_ranges import LostRanges, Report
+from kvnode.core.replica.lost_ranges import LostRanges
 from kvnode.core.ring.keyspaces.comparisons import (
     Comparisons,
     has_compared_enough,
@@ -147,22 +148,20 @@ class UnprovenPartitions:
         """Return all partitions that this node owns."""
         return [Partition(each) for each in self._topology.partitions_of(self._number)]
 
-    def mark_unproven(
-        self, partitions: Iterable[Partition], damage: Mapping[Partition, Report] | None = None
-    ) -> None:
+    def mark_unproven(self, partitions: Iterable[Partition], missing: Spans | None = None) -> None:
         """Mark partitions as possibly lacking acknowledged writes (unproven).
 
-        The caller must discard their node clocks in the same write batch. `damage` is a result of
-        `LostRanges.after_damage`.
+        The caller must discard their node clocks in the same write batch. `missing` has the ranges
+        that the store has lost. It is empty for an intact store, and None if they are not known.
         """
         self._generation += 1
         partitions = list(partitions)
         self.fences.unfence(partitions)
         for partition in partitions:
+            was_proven = self.is_proven(partition)
             self._unproven[partition] = self._generation
             self._compared.pop(partition, None)
-            self.lost.on_unproven(partition)
-        self.lost.on_damage(damage or {})
+            self.lost.on_unproven(partition, missing, was_proven=was_proven)
         self._is_changed = True
         self._prove()
         if partitions:
@@ -231,15 +230,18 @@ class UnprovenPartitions:
         others = self._topology.active(self._topology.holders(partition, self._topology.replicas))
         return tuple(node for node in others if node not in compared and node != self._number)
 
-    def load(self, data: bytes | None) -> None:
-        """Load the stored bitmap of unproven partitions at startup, after the lost ranges."""
-        if data is not None:
-            bits, reports = int.from_bytes(data, "little"), self.lost.reports
-            unproven = [each for each in self.owned() if not data or bits >> each & 1]
-            # Unlike a bitmap, the mark for all partitions may be newer than the stored ranges.
-            damage = {each: reports[each] for each in unproven if data and each in reports}
-            self.mark_unproven(unproven, damage)
+    def load(self, bitmap: bytes | None, reports: Iterable[tuple[bytes, bytes]] = ()) -> None:
+        """Load the stored bitmap of unproven partitions and the lost ranges at startup.
+
+        The caller must handle the empty bitmap, which may be newer than the stored ranges.
+        """
+        bits = int.from_bytes(bitmap or b"", "little")
+        unproven = [each for each in self.owned() if bits >> each & 1]
+        self._unproven.update(dict.fromkeys(unproven, 0))
+        self.lost.load(reports)
         self.lost.follow(self._topology)
+        if bitmap:
+            self.mark_unproven(unproven, ())
 
     def save(self, batch: WriteBatch) -> None:
         """Add the bitmap of unproven partitions (those still catching up) to a write batch, unless

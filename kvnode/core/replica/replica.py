@@ -14,13 +14,13 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import NamedTuple, assert_never
 
 from kvnode.core.base.codes import NEW_WRITES
 from kvnode.core.base.request_ids import RequestIdAllocator, is_client_request
-from kvnode.core.base.spans import single
+from kvnode.core.base.spans import Spans, single
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX, COUNTER_WRITERS_KEPT
 from kvnode.core.keys import Partition, StorageKey, keyspace_of
 from kvnode.core.messages.events import (
@@ -38,7 +38,6 @@ from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.dots import DotIssuer
 from kvnode.core.replica.hash_trees import HashTrees, trees_of
 from kvnode.core.replica.journal import Journal
-from kvnode.core.replica.lost_ranges import Report
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.paxos_marks import PaxosMarks
 from kvnode.core.replica.proofs import UnprovenPartitions
@@ -251,9 +250,7 @@ class Replica(RecordStore):
             ):
                 self._issuer.retire(partition)
 
-    def mark_unproven(
-        self, partitions: Iterable[Partition], damage: Mapping[Partition, Report] | None = None
-    ) -> None:
+    def mark_unproven(self, partitions: Iterable[Partition], missing: Spans | None = None) -> None:
         """Mark partitions as possibly lacking acknowledged writes (unproven), and discard their
         node clocks, because records may have been lost.
 
@@ -262,7 +259,7 @@ class Replica(RecordStore):
         gap of a write that this node has superseded in the meantime.
 
         The change is saved with the next write batch. Anti-entropy then lets the partitions catch
-        up. `damage` is a result of `LostRanges.after_damage`.
+        up. For `missing`, see `UnprovenPartitions.mark_unproven`.
         """
         doubted = list(partitions)
         self.losses += bool(doubted)
@@ -270,7 +267,7 @@ class Replica(RecordStore):
         for partition in doubted:
             self.node_clock.drop(partition, keep=self.last_own(partition).actor)
             self.marks.drop_closed(partition)
-        self.proofs.mark_unproven((each for each in doubted if each in owned), damage)
+        self.proofs.mark_unproven((each for each in doubted if each in owned), missing)
 
     def note_lost(self, key: StorageKey) -> None:
         """Discard the node clock of a damaged record's partition, and retire its actor, because the

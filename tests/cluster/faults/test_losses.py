@@ -16,7 +16,9 @@ import pytest
 
 import kvclient
 from kvclient.testing import Cluster, KitError
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key, partition_of_key
+from kvnode.storage.engine import open_engine
 from kvproto import kv_pb2
 from kvproto.kv_pb2_grpc import ClusterStub
 from tests.support.processes.nodes import until
@@ -143,6 +145,50 @@ def test_a_damaged_log_on_every_node_costs_only_the_damaged_write():
         assert dict(db.hash("cart").items()) == {b"figs": b"2"}
         assert cli(cluster, "status", "--check").returncode == 0
         until(lambda: not has_old_store(cluster, "n1"), what="deleting the damaged files")
+
+
+def test_one_damaged_log_is_no_loss_after_all_nodes_have_lost_power():
+    values = {f"key{number}": noise(number, 100) for number in range(200)}
+    with Cluster(3, links=False) as cluster, cluster.client(**ALONE) as db:
+        db.create_keyspace("fast", durability="periodic")
+        cluster.restart(*ALL)
+        db.put_many(values, w=3)
+        cluster.kill(*ALL)
+        (log,) = (cluster.node("n1").folder / "store").glob("*.log")
+        log.write_bytes(log.read_bytes().replace(values["key50"], bytes(100)))
+        for name in ("n2", "n3"):
+            note_another_boot(cluster.node(name).folder / "store")
+        cluster.revive(*ALL)
+        assert_nothing_lost(cluster, db, values)
+
+
+def test_one_truncated_table_is_no_loss_after_the_quorums_were_edited():
+    values = {f"key{number}": noise(number, 100) for number in range(200)}
+    with Cluster(3, links=False) as cluster, cluster.client(**ALONE) as db:
+        db.put_many(values, w=3)
+        stop(cluster, *ALL)
+        table = max((cluster.node("n1").folder / "store").glob("*.sst"), key=os.path.getsize)
+        os.truncate(table, table.stat().st_size // 2)
+        with (cluster.directory / "cluster.toml").open("a") as config:
+            config.write("\n[keyspace.default]\nr = 1\nw = 3\n")
+        cluster.revive(*ALL)
+        assert_nothing_lost(cluster, db, values)
+
+
+def note_another_boot(store):
+    """Make a store look as if its machine had been restarted since it was written."""
+    engine, batch = open_engine(store), WriteBatch()
+    batch.put(Family.META, b"boot", b"an earlier boot")
+    engine.write(batch)
+    engine.close()
+
+
+def assert_nothing_lost(cluster, db, values):
+    db.wait_converged(30)
+    assert all("partitions_in_doubt" in cluster.log(name) for name in ALL)
+    assert db.get_many([*values, "absent"]) == [*values.values(), None]
+    assert db.put_if("new", b"", absent=True)
+    assert cli(cluster, "status", "--check").returncode == 0
 
 
 def test_a_loss_is_reported_until_its_keys_are_restored(tmp_path):

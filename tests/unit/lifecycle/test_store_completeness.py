@@ -9,12 +9,14 @@ import pytest
 
 from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.replica.proofs import UNPROVEN, mark_all_unproven
-from kvnode.lifecycle.store_completeness import judge, note_failed_sync, this_boot
+from kvnode.lifecycle.store_completeness import Completeness, judge, note_failed_sync, this_boot
 from kvnode.storage.damage import known_damage, note_damage
 from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.port import scan_all
 from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.unit.core.builders import DEFAULT, PERIODIC, topology
+
+WHOLE = Completeness(None, may_lack_writes=False)
 
 
 @dataclass
@@ -31,7 +33,7 @@ class Store:
             self.folder.mark_clean_stop()
         keyspaces = [DEFAULT, PERIODIC] if periodic else [DEFAULT]
         cluster = topology(keyspaces=keyspaces)
-        return judge(self.engine, self.folder, cluster, boot=this_boot(self.boot_id)) is None
+        return judge(self.engine, self.folder, cluster, boot=this_boot(self.boot_id)) == WHOLE
 
 
 @pytest.fixture
@@ -89,8 +91,8 @@ def test_machine_without_a_boot_id_is_assumed_to_have_rebooted(store: Store) -> 
     store.boot_id.parent.mkdir()
     boot = this_boot(store.boot_id)
     first, second = (judge(store.engine, store.folder, topology(), boot=boot) for _ in range(2))
-    assert first is None
-    assert second == b""
+    assert first == WHOLE
+    assert second.may_lack_writes
 
 
 def test_damaged_store_is_unproven_even_after_a_clean_stop(store: Store) -> None:
@@ -147,7 +149,7 @@ def test_quorum_change_that_could_miss_acknowledged_writes_makes_the_store_unpro
     for r, w in quorums:
         store.folder.mark_clean_stop()
         cluster = topology(keyspaces=[replace(DEFAULT, r=r, w=w)])
-        found.append(judge(store.engine, store.folder, cluster, boot=b"one") is None)
+        found.append(judge(store.engine, store.folder, cluster, boot=b"one") == WHOLE)
         batch = WriteBatch()
         batch.delete(Family.META, UNPROVEN)
         store.engine.write(batch)

@@ -183,7 +183,7 @@ class Integrity(Service):
                 "a damaged record was replaced by what too few other replicas could read of its "
                 "key, so a write may be lost"
             )
-            replica.mark_unproven([replica.trees.partition_of(key)])
+            replica.mark_unproven([replica.trees.partition_of(key)], (single(key),))
         try:
             replica.replace_damaged(key, found.record)
         except (RecordLimitExceeded, UnreadableRecord) as exc:

@@ -20,9 +20,16 @@ P = partition_of_key(A, TOPOLOGY.partition_bits)
 
 def replica(number, *spans, known=TOPOLOGY):
     proofs = UnprovenPartitions(number, known)
-    damage = proofs.lost.after_damage(spans)
-    proofs.mark_unproven(damage, damage)
+    proofs.mark_unproven(proofs.lost.partitions_in(spans), spans)
     return proofs
+
+
+def restarted(proofs):
+    proofs.save(batch := WriteBatch())
+    stored = {key: value for _, key, value in batch.changes if value is not None}
+    again = UnprovenPartitions(proofs._number, TOPOLOGY)
+    again.load(stored.get(UNPROVEN), [each for each in stored.items() if each[0].startswith(LOST)])
+    return again
 
 
 def compare(replicas, ours, theirs):
@@ -89,11 +96,23 @@ def test_what_was_lost_is_elsewhere_only_while_enough_peers_have_all_of_it():
     assert not lost.is_all_elsewhere()
 
 
-@pytest.mark.parametrize(("is_rolled_back", "expected"), [(False, [A]), (True, [A, B, C])])
-def test_ranges_survive_a_restart_and_grow_if_more_may_be_missing(is_rolled_back, expected):
-    replica(1, single(A)).save(batch := WriteBatch())
-    stored = {key: value for _, key, value in batch.changes}
-    proofs = UnprovenPartitions(1, TOPOLOGY)
-    proofs.lost.load((key, value) for key, value in stored.items() if key.startswith(LOST))
-    proofs.load(b"" if is_rolled_back else stored[UNPROVEN])
+@pytest.mark.parametrize(("missing", "expected"), [((), [A]), (None, [A, B, C])])
+def test_ranges_survive_a_restart_and_grow_only_if_more_may_be_missing(missing, expected):
+    proofs = restarted(replica(1, single(A)))
+    proofs.mark_unproven([P], missing)
     assert lost_keys(proofs) == expected
+
+
+@pytest.mark.parametrize("restart", [restarted, lambda proofs: proofs])
+@pytest.mark.parametrize(("missing", "expected"), [((), []), (None, [A, B, C])])
+def test_an_unproven_peer_vouches_only_if_its_store_is_intact(missing, expected, restart):
+    replicas = {1: replica(1, *EVERYTHING)}
+    for number in (2, 3):
+        proofs = replica(number)
+        proofs.mark_unproven([P], missing)
+        replicas[number] = restart(proofs)
+        assert not replicas[number].is_proven(P)
+        assert not replicas[number].lost.damaged
+    for pair in permutations(replicas, 2):
+        compare(replicas, *pair)
+    assert [lost_keys(each) for each in replicas.values()] == [expected] * 3

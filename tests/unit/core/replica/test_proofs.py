@@ -158,12 +158,6 @@ def test_unproven_marker_is_deleted_once_when_the_last_partition_is_proven() -> 
     assert saved(each) == {}
 
 
-def test_empty_marker_makes_all_partitions_unproven() -> None:
-    each = proofs()
-    each.load(b"")
-    assert each.unproven == (P, Q)
-
-
 def test_all_partitions_are_proven_without_a_marker() -> None:
     each = proofs()
     each.load(None)
