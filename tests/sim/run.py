@@ -207,8 +207,9 @@ class Running:
         self.world.run(self.plan.safety_us)
 
     def _look(self) -> None:
-        """Periodically check the limits, and accept the reported losses as an operator would."""
+        """Periodically check the limits and the reported losses, and accept those losses."""
         check_bounds(self.world)
+        self.world.watch.loss_reports.check()
         for host in self.world.hosts.values():
             if host.incarnation is not None:
                 lost = host.incarnation.replica.proofs.lost

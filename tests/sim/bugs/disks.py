@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from kvnode.core.base.batch import Family, WriteBatch
+from kvnode.core.base.spans import EVERYTHING
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages.events import (
     ClientGet,
@@ -19,6 +20,7 @@ from kvnode.core.messages.events import (
 )
 from kvnode.core.node import Node
 from kvnode.core.replica import replica
+from kvnode.core.replica.lost_ranges import LostRanges
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.record_store import RecordStore
 from kvnode.core.replica.replica import Replica
@@ -112,7 +114,29 @@ def _never_unproven() -> Sequence[Place]:
     """A node whose store was restored, wiped or damaged does not mark its partitions as possibly
     missing writes (unproven).
     """
-    return [(Replica, "mark_unproven", lambda self, partitions, damage=None: None)]
+    return [(Replica, "mark_unproven", lambda self, partitions, missing=None: None)]
+
+
+@mutant("an intact store vouches for nothing", breaks="5-loss-is-true")
+def _intact_store_is_blank() -> Sequence[Place]:
+    """A store that is unproven only because of a power failure is treated as an empty one."""
+    mark = Replica.mark_unproven
+
+    def broken(self: Replica, partitions: Any, missing: Any = None) -> None:
+        mark(self, partitions, missing or None)
+
+    return [(Replica, "mark_unproven", broken)]
+
+
+@mutant("damage widened to its partition", breaks="5-loss-is-true")
+def _damage_widened() -> Sequence[Place]:
+    """A store that has lost one record stops vouching for the rest of the partition."""
+    on_unproven = LostRanges.on_unproven
+
+    def broken(self: LostRanges, partition: Any, missing: Any, **more: Any) -> None:
+        on_unproven(self, partition, missing and EVERYTHING, **more)
+
+    return [(LostRanges, "on_unproven", broken)]
 
 
 @mutant("an unproven replica counts towards r", breaks="5-unproven-says-so", seed=2)
@@ -167,7 +191,7 @@ def _log_damage_unreported() -> Sequence[Place]:
         def __getattr__(self, name: str) -> Any:
             return getattr(self.engine, name)
 
-    def broken(engine: Engine, *args: Any, **more: Any) -> bytes | None:
+    def broken(engine: Engine, *args: Any, **more: Any) -> Any:
         engine.forget_damage()
         return judge(Quiet(engine), *args, **more)
 

@@ -64,6 +64,7 @@ from tests.sim.checks.history import KeyHistory, Level, is_seen_by
 from tests.sim.checks.history import Read as Read
 from tests.sim.checks.history import Write as Write
 from tests.sim.checks.levels import Levels
+from tests.sim.checks.loss_reports import LossReports
 from tests.sim.checks.slots import Slots
 from tests.sim.checks.steps import Steps, hint_of, loser_of
 from tests.sim.checks.stores import Held, Stores, WriteOutcomes
@@ -126,6 +127,7 @@ class Watch:
         self.answers = Answers(cluster, self)
         self.conditional = ConditionalChecks(cluster)
         self.cleanup = CleanupChecks(cluster)
+        self.loss_reports = LossReports(cluster)
         self._cluster = cluster
         self._keys: dict[StorageKey, KeyHistory] = {}
         self._only_copy_failed_us: dict[str, int] = {}

@@ -279,6 +279,7 @@ class Cluster:
         ghost.disk.restore(self.hosts[source].disk.image())
         ghost.is_on_copy = True
         self.hosts[source].losses.on_store_lost()
+        self.watch.loss_reports.on_forgotten(source)
         ghost.start()
         return ghost
 

@@ -28,11 +28,12 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from kvnode.core.base.batch import Change, Family, Range, WriteBatch
-from kvnode.core.base.spans import single
+from kvnode.core.base.spans import Spans, single
 from kvnode.core.keys import StorageKey
 from kvnode.core.replica.lost_ranges import UNREADABLE
 from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.core.versions.resolve import is_open
+from kvnode.storage.damage import LOSS
 from kvnode.storage.memory import MemoryEngine
 from kvnode.storage.port import (
     Position,
@@ -193,7 +194,7 @@ class Disk(MemoryEngine):
             kept = self._flipped
             what = f"log: {len(self._log) - kept} writes behind a flipped bit were dropped"
             self._take_back(kept)
-            self.damage = (*self.damage, what)
+            self.damage = (*self.damage, LOSS + what)
         self._move_to_tables()
         self._open()
 
@@ -210,7 +211,7 @@ class Disk(MemoryEngine):
         left, has_gap = self._left_of_log(chance) if keeps else (0, False)
         dropped = self.unsynced - left
         if has_gap and dropped and self._flipped is None:
-            self.damage = (*self.damage, f"log: a gap; {dropped} writes behind it were dropped")
+            self.damage = (*self.damage, f"{LOSS}log: a gap before {dropped} writes")
         first, end = self._left_of_newer(chance, left) if keeps and not has_gap else (left, left)
         self.cut(left, first, end)
         return left + end - first
@@ -231,7 +232,7 @@ class Disk(MemoryEngine):
             SequenceRange("newer log", first + 1, end + 1),
         )
         if end > first and find_hole(runs) is not None:
-            self.damage = (*self.damage, f"log: unsynced writes {left} to {first - 1} are gone")
+            self.damage = (*self.damage, f"{LOSS}log: writes {left} to {first - 1} are gone")
         newer = self._log[self._synced + first : self._synced + end]
         self._take_back(self._synced + left)
         for logged in newer:
@@ -311,8 +312,11 @@ class Disk(MemoryEngine):
         """Whether the next opening will find a flipped bit in the log."""
         return self._flipped is not None
 
-    def rebuild(self, why: str) -> None:
-        """Drop the unreadable entries while closed, and record them as a real rebuild does."""
+    def rebuild(self, why: str) -> Spans:
+        """Drop the unreadable entries while closed, and record them as a real rebuild does.
+
+        Returns the ranges of the dropped records.
+        """
         salvage, spaces = Salvage(), self.spaces
         for family, key in sorted(spaces.unreadable):
             salvage.add(family, [single(key)])
@@ -329,6 +333,7 @@ class Disk(MemoryEngine):
             self.damage = (*self.damage, f"rebuilt: {why}")
         self.written = self.durable = Position(0)
         self.rebuild_reason, self.is_clean = "", False
+        return salvage.gaps.get(Family.RECORDS, ())
 
     def _is_open_conflict(self, key: bytes) -> bool:
         data = self.spaces.families[Family.RECORDS].get(key)

@@ -20,6 +20,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from kvnode.core.base.batch import Family, WriteBatch
+from kvnode.core.base.spans import EVERYTHING
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.membership.liveness.symptoms import SAMPLE_S, Counters, Symptoms
 from kvnode.core.messages.events import Event, Instant, NodeNumber
@@ -35,6 +36,7 @@ from kvnode.lifecycle.startup import StartedNode, StartOptions, start_incarnatio
 from kvnode.runtime.peers.local_member import LocalMember
 from kvnode.runtime.peers.membership import RestartRequired
 from kvnode.runtime.settings.toml import ServeError
+from kvnode.storage.damage import has_loss
 from kvnode.storage.port import StorageDamaged, StorageError, StorageFenced, scan_all
 from tests.sim.checks.story import Broken
 from tests.sim.world.disk import Disk, Image
@@ -378,6 +380,9 @@ class Host:
         damage = self.disk.damage or ("a hole in its logs",) * self.disk.has_hole
         if damage or self.is_on_copy:
             self.losses.on_store_lost()
+            world.watch.loss_reports.on_forgotten(self.number)
+        if has_loss(damage):
+            world.watch.loss_reports.on_destroyed(self.number, EVERYTHING)
         # The cluster is bootstrapped at time 0. A node that starts empty later must learn of it.
         is_founded = world.now_us == 0
         begun = start_incarnation(
@@ -395,7 +400,7 @@ class Host:
 
     def _rebuild(self, why: str) -> None:
         self._trace("rebuild")
-        self.disk.rebuild(why)
+        self._world.watch.loss_reports.on_destroyed(self.number, self.disk.rebuild(why))
         self.losses.on_store_lost()
 
     def kill(self, *, keeps: bool = True) -> None:
@@ -462,6 +467,7 @@ class Host:
         assert self.incarnation is None
         self.disk.wipe()
         self.losses.on_store_lost()
+        self._world.watch.loss_reports.on_forgotten(self.number)
         self._trace("wipe")
 
     def restore(self, image: Image) -> None:
@@ -480,6 +486,7 @@ class Host:
         mark_all_unproven(batch)
         self.disk.write(batch)
         self.disk.flush()
+        self._world.watch.loss_reports.on_forgotten(self.number)
 
     def set_clock(self, ahead_ms: int) -> None:
         """Offset the node's physical clock. It and its peers notice with the next heartbeats."""

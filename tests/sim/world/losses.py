@@ -36,7 +36,7 @@ class Losses:
 
     def __init__(self, host: Host, world: Cluster) -> None:
         self._host, self._world = host, world
-        self._is_recovering = False
+        self.is_recovering = False
         self._journals: set[int] = set()
         self._exposed: set[Partition] = set()
         """The partitions whose node clocks were at risk at the last look."""
@@ -49,12 +49,12 @@ class Losses:
 
     def on_store_lost(self) -> None:
         """Record that the store was wiped, restored or opened with damage, or runs twice."""
-        self._is_recovering = True
+        self.is_recovering = True
         self.note_journal()
 
     def note_journal(self) -> None:
         """Count the current journal as lost, unless the store has recovered from its last loss."""
-        if self._is_recovering and self._host.journal is not None:
+        if self.is_recovering and self._host.journal is not None:
             self._journals.add(self._host.journal.id)
 
     def note_issued(self, replica: Replica) -> None:
@@ -75,14 +75,14 @@ class Losses:
             if number >= self._garbled or records.get(key) == data
         }
         self._garbled = len(host.disk.garbled)
-        if self._is_recovering:
+        if self.is_recovering:
             exposed.update(replica.proofs.owned())
             has_met_all = world.hosts.keys() <= {
                 host.number,
                 *host.incarnation.coordinator.reachable,
             }
             has_copy = any(ghost.number == host.number for ghost in world.ghosts)
-            self._is_recovering = has_copy or not (has_met_all and replica.is_proven)
+            self.is_recovering = has_copy or not (has_met_all and replica.is_proven)
         for partition in exposed | self._exposed:
             *retired, current = actors_of(replica, partition)
             for actor in retired:

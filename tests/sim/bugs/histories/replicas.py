@@ -9,6 +9,7 @@ from itertools import count
 from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
 from kvnode.core.messages.background import HashesResponse, KeysResponse
+from kvnode.core.ring.topology import Durability
 from tests.sim.bugs.planted import history
 from tests.sim.checks.history import OK
 from tests.sim.scenarios.clusters import KEY, NAME, STRICT, cluster_of
@@ -43,6 +44,43 @@ def session_reads_from_a_stale_replica_that_has_found_a_garbled_record(stage: St
     stage.until(lambda: not replica.node_clock.floor(partition, writer.actor))
     stage.separate([stale])
     assert session.get(KEY, at=stale).value == b"new"
+
+
+def _recover_from_power_failure(stage: Stage, unreadable: dict[int, bytes]) -> None:
+    """Cut the power of all nodes twice, damage some disks, and expect no report of a loss."""
+    world = stage.world
+    stage.run(2)
+    for number, host in world.hosts.items():
+        host.kill()
+        if number in unreadable:
+            host.disk.unreadable(Family.RECORDS, unreadable[number])
+            host.disk.rebuild_reason = "injected"
+    for host in world.hosts.values():
+        host.start()
+        host.kill()
+        host.start()
+    stage.allow(is_exchange)
+    stage.until(lambda: all(host.incarnation.replica.is_proven for host in world.hosts.values()))
+    world.watch.loss_reports.check()
+    assert not any(host.incarnation.replica.proofs.lost.losses() for host in world.hosts.values())
+
+
+@finds("an intact store vouches for nothing", durability=Durability.PERIODIC)
+def all_nodes_lose_power_and_one_is_damaged(stage: Stage) -> None:
+    stage.client(*stage.nodes).put(KEY, b"value", w=3)
+    _recover_from_power_failure(stage, {stage.nodes[0]: NAME})
+
+
+@finds("damage widened to its partition", durability=Durability.PERIODIC)
+def all_nodes_lose_power_and_each_replica_loses_another_key(stage: Stage) -> None:
+    world, keys = stage.world, (b"%d" % number for number in count())
+    names = ((key, encode_key("default", key)) for key in keys)
+    neighbours = (each for each in names if world.partition_of(each[1]) == world.partition_of(NAME))
+    unreadable = {}
+    for node, (key, name) in zip(stage.nodes[:3], neighbours, strict=False):
+        stage.client(node).put(key, b"value", w=3, at=node)
+        unreadable[node] = name
+    _recover_from_power_failure(stage, unreadable)
 
 
 @finds("a touch overlooks its earlier attempt")
