@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 import kvclient
+from bench import report
 from bench.cluster import configured, serving
 from bench.filled import fill, let_rest
 from kvclient.testing.ports import Ports
@@ -131,11 +132,12 @@ def _measure(work: Callable[[], str], seeds: str, plan: Plan) -> dict[str, Any]:
         while plan.rate and not running.done():
             gets.add(load.run(job).tally)
     output, seconds = running.result()
+    failed = gets.faults.total()
     p99_ms = round(gets.all_latencies().quantile(0.99) / 1e6, 1) if gets.operations else None
     return {
         "seconds": round(seconds, 2),
         "get p99 ms": p99_ms,
-        "failed gets": sum(gets.faults.values()) if plan.rate else None,
+        "failed gets": report.out_of(failed, failed + gets.operations) if plan.rate else None,
         "estimate": next((line.strip() for line in output.splitlines() if "idle" in line), None),
     }
 

@@ -109,12 +109,12 @@ def _lone(workload: str) -> Callable[[Side, float], float]:
     return lambda side, seconds: _latency_ms(_run(side.load, _job(workload, 1, seconds)), "p50")
 
 
-def _cost(workload: str, in_flight: int) -> Callable[[Side, float], float]:
+def _cost(workload: str, in_flight: int, value_bytes: int = 100) -> Callable[[Side, float], float]:
     """Return a function that measures the CPU time per operation of nodes and client, in µs."""
 
     def measure(side: Side, seconds: float) -> float:
         before = usage.read(side.pids)
-        figures = _run(side.load, _job(workload, in_flight, seconds))
+        figures = _run(side.load, _job(workload, in_flight, seconds, value_bytes=value_bytes))
         nodes_s = sum(usage.read(side.pids).since(before).processes.values())
         return 1e6 * (nodes_s + figures.cpu_s) / max(1, figures.tally.operations)
 
@@ -146,6 +146,7 @@ FIGURES: dict[str, Figure] = {
     "put-1024": Figure("put, 1,024 in flight, CPU us/op", _cost("put", 1024), most=0.75),
     "put-many": Figure("put_many of 500 keys, keys/s", _keys("put-many"), least=2.0),
     "get-many": Figure("get_many of 500 keys, keys/s", _keys("get-many"), least=2.5),
+    "large-get": Figure("get of 1 MB, 4 in flight, CPU us/op", _cost("get", 4, _MEGABYTE), most=1),
     "megabytes": Figure("get p99 with / without 10 MB/s of puts", _beside_megabytes),
 }
 
@@ -203,7 +204,7 @@ def measure(
     """Measure the named metrics on both checkouts. Raise BenchError if an operation fails."""
     for side in sides:
         _run(side.load, loading(_job("put", 64, 0.0)))
-        if "megabytes" in names:
+        if {"megabytes", "large-get"}.intersection(names):
             _run(side.load, loading(_job("put", 16, 0.0, value_bytes=_MEGABYTE)))
     taken: dict[str, list[tuple[float, float]]] = {name: [] for name in names}
     for number in range(rounds):

@@ -74,7 +74,8 @@ class Loss:
         # The run's clock starts slightly after the kill timer, so the outage can begin one window
         # early.
         first = max(0, int(self.plan.kill_after_s * 1000 / WINDOW_MS) - 1)
-        return summary.outage(self.figures.tally.windows[first:])
+        windows = self.figures.tally.windows[first:]
+        return summary.outage(windows) | {"total": sum(one.done + one.failed for one in windows)}
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as a JSON object."""
@@ -134,7 +135,7 @@ def _cells(loss: Loss) -> list[str]:
     return [
         loss.system,
         str(loss.round + 1),
-        f"{outage['failed']:,.0f}",
+        report.out_of(outage["failed"], outage["total"]),
         f"{outage['error_s']:.0f}",
         f"{outage['silent_s']:.1f}",
         f"{outage['worst_ms']:,.0f}",

@@ -1,10 +1,10 @@
-"""Copies the main comparisons with etcd from the results page to the table in the README.
+"""Copies the main comparisons with etcd and Redis from the results page to the README.
 
 It also copies the cost per job of each job library to the table in the Redis recipes.
 
 Invariants:
 - Each figure is one unchanged cell of the page, and its row links to that cell's section.
-- The README's table has at most eight rows, and keeps those in which kvnode is behind.
+- Each of the README's tables has at most eight rows, and keeps those in which kvnode is behind.
 - A comparison is left out unless one section has measured both stores.
 """
 
@@ -16,14 +16,12 @@ from typing import NamedTuple
 
 from bench.target import BenchError
 
-_README_HEAD = "| measurement | load generator | kvnode | etcd |\n|---|---|---:|---:|\n"
 _PAGE = "bench/results/README.md"
-_STORES = ("kvnode", "etcd")
 _PYTHON, _NATIVE = "Python clients", "native tools"
 
 
 class _Headline(NamedTuple):
-    """One row of the README's table, and where the page has its two figures."""
+    """One row of a table in the README, and where the page has its two figures."""
 
     title: str
     generator: str
@@ -34,11 +32,24 @@ class _Headline(NamedTuple):
     """The cells that select one row for each store, by column."""
 
 
+class _Comparison(NamedTuple):
+    """One of the README's tables."""
+
+    head: str
+    stores: tuple[str, str]
+    """The names of the two stores on the page."""
+    rows: tuple[_Headline, ...]
+
+
+def _shop(title: str, column: str, fault: str = "none", callers: str = "50 tasks") -> _Headline:
+    return _Headline(title, callers, "shop", column, {"fault": fault, "callers": callers})
+
+
 def _load(workload: str, in_flight: int, size: int = 100) -> dict[str, str]:
     return {"workload": workload, "in flight": f"{in_flight:,}", "bytes": f"{size:,}"}
 
 
-_HEADLINES = (
+_ETCD_ROWS = (
     _Headline("median latency of a get, ms", _PYTHON, "synced", "p50 ms", _load("get", 1)),
     _Headline("median latency of a put, ms", _PYTHON, "synced", "p50 ms", _load("put", 1)),
     _Headline("median latency of a put, ms", _NATIVE, "own", "p50 ms", _load("put", 1)),
@@ -60,18 +71,36 @@ _HEADLINES = (
         {"sickness": "frozen"},
     ),
 )  # fmt: skip
+_SHOP_ROWS = (
+    _shop("requests per second", "requests/s"),
+    _shop("median latency of a request, ms", "p50 ms", callers="8 processes"),
+    _shop("slowest request when a node is killed, ms", "slowest ms", "kill"),
+    _shop("failed pushes when a node is killed", "failed pushes", "kill"),
+    _shop("failed pushes when a node is frozen", "failed pushes", "freeze"),
+    _shop("jobs queued twice when a node is frozen", "doubled", "freeze"),
+)
+_RULE = "|---|---|---:|---:|\n"
+_ETCD = _Comparison(
+    f"| measurement | load generator | kvnode | etcd |\n{_RULE}", ("kvnode", "etcd"), _ETCD_ROWS
+)
+_SHOP = _Comparison(
+    f"| measurement | callers | kvnode | Redis with Sentinel |\n{_RULE}",
+    ("kvnode", "sentinel"),
+    _SHOP_ROWS,
+)
 
 
 def updated_readme(text: str, page: str) -> str:
     """Return the README's text with the figures of the results page.
 
     Raises:
-        BenchError: The README has no table that compares kvnode with etcd.
+        BenchError: The README lacks one of the tables.
     """
-    rows = "".join(row for headline in _HEADLINES for row in _rows(headline, page))
-    text, found = re.subn(re.escape(_README_HEAD) + r"(\|.*\n)*", _README_HEAD + rows, text)
-    if not found:
-        raise BenchError("the README has no table that compares kvnode with etcd")
+    for head, stores, headlines in (_ETCD, _SHOP):
+        rows = "".join(row for headline in headlines for row in _rows(headline, stores, page))
+        text, found = re.subn(re.escape(head) + r"(\|.*\n)*", head + rows, text)
+        if not found:
+            raise BenchError(f"the README has no table that compares kvnode with {stores[1]}")
     return text
 
 
@@ -89,7 +118,7 @@ def updated_recipes(text: str, page: str) -> str:
     return text
 
 
-def _rows(headline: _Headline, page: str) -> Iterator[str]:
+def _rows(headline: _Headline, stores: tuple[str, str], page: str) -> Iterator[str]:
     """Yield the README's row for a headline, if the page has its figure for both stores."""
     for section in page.split("\n## "):
         if f"Data: `{headline.step}.json" not in section:
@@ -99,10 +128,10 @@ def _rows(headline: _Headline, page: str) -> Iterator[str]:
             for row in _table(section)
             if headline.cells.items() <= row.items()
         }
-        if figures.keys() >= set(_STORES):
+        if figures.keys() >= set(stores):
             anchor = re.sub(r"[^\w\- ]", "", section.partition("\n")[0].lower()).replace(" ", "-")
             title = f"[{headline.title}]({_PAGE}#{anchor})"
-            cells = [title, headline.generator, *(figures[store] for store in _STORES)]
+            cells = [title, headline.generator, *(figures[store] for store in stores)]
             yield f"| {' | '.join(cells)} |\n"
 
 

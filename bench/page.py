@@ -151,7 +151,8 @@ def _losses(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     runs = document["runs"]
     about = (
         "The node is the leader if the store has one. Its process is killed, which peers notice\n"
-        "sooner than a machine that stops responding. The figures are medians of the rounds.\n"
+        "sooner than a machine that stops responding. Operations count from the kill on, and are\n"
+        "summed over the rounds. The other figures are medians.\n"
     )
     lines = [_heading("Killing a node under load"), about]
     if rate := document["settings"].get("rate"):
@@ -170,12 +171,13 @@ def _losses(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     lines += ["| " + " | ".join(head) + " |", "|---|" + "---:|" * (len(head) - 1)]
     for store in dict.fromkeys(run["system"] for run in runs):
         seen = [run["outage"] for run in runs if run["system"] == store]
-        failed, error_s, silent_s, worst_ms = (
+        error_s, silent_s, worst_ms = (
             statistics.median(outage[name] for outage in seen)
-            for name in ("failed", "error_s", "silent_s", "worst_ms")
+            for name in ("error_s", "silent_s", "worst_ms")
         )
+        failed = report.out_of(*(sum(each[name] for each in seen) for name in ("failed", "total")))
         lines.append(
-            f"| {store} | {len(seen)} | {failed:,.0f} | {error_s:.0f} | {silent_s:.1f} | "
+            f"| {store} | {len(seen)} | {failed} | {error_s:.0f} | {silent_s:.1f} | "
             f"{worst_ms:,.0f} |"
         )
     first = [run for run in runs if run["round"] == 0]

@@ -95,6 +95,11 @@ def table(rows: Sequence[dict[str, Any]], *, cpu: bool) -> str:
     return "\n".join([text, *_warnings(rows)])
 
 
+def out_of(count: float, total: float) -> str:
+    """Format a count of failures with its total."""
+    return f"{count:,.0f} of {total:,.0f}"
+
+
 def tabulated(rows: Sequence[Mapping[str, object]]) -> list[list[str]]:
     """Return rows with the same keys as a table, whose header row has the keys."""
     cells = (["-" if each is None else str(each) for each in row.values()] for row in rows)

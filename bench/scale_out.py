@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 import uvloop
 
-from bench import cluster, driver, usage
+from bench import cluster, driver, report, usage
 from bench.target import BenchError, Target, Wanted
 from kvclient import AsyncClient, Overloaded
 
@@ -155,7 +155,7 @@ def _overloaded(pairs: Sequence[tuple[Rates, Rates]]) -> dict[str, str]:
 
     def share(runs: Sequence[Rates]) -> str:
         refused = sum(each.overloaded for each in runs)
-        return f"{refused:,} of {refused + sum(each.done for each in runs):,}"
+        return report.out_of(refused, refused + sum(each.done for each in runs))
 
     one, separate = zip(*pairs, strict=True)
     return {"Overloaded": share(one), "separate Overloaded": share(separate)}

@@ -42,6 +42,7 @@ from redis.backoff import ConstantBackoff, NoBackoff
 
 from bench.redis_clients import stores
 from bench.redis_clients.scenario import FAULTS, HOST, Store
+from bench.report import out_of
 from bench.target import BenchError
 from kvclient import AsyncClient, Client, KVError
 from kvnode.bench import summary
@@ -216,8 +217,12 @@ class _Ledger:
 
     carts: defaultdict[str, set[bytes]] = field(default_factory=lambda: defaultdict(set))
     jobs: set[bytes] = field(default_factory=set)
+    sessions: set[str] = field(default_factory=set)
     lost_sessions: set[str] = field(default_factory=set)
     errors: Counter[str] = field(default_factory=Counter)
+    requests: int = 0
+    pushes: int = 0
+    """The pushes that began, including those that failed."""
     latencies: Histogram = field(default_factory=Histogram)
     elapsed_s: float = 0.0
 
@@ -225,8 +230,11 @@ class _Ledger:
         """Add the ledger of other customers, who ran concurrently."""
         self.carts.update(other.carts)
         self.jobs |= other.jobs
+        self.sessions |= other.sessions
         self.lost_sessions |= other.lost_sessions
         self.errors += other.errors
+        self.requests += other.requests
+        self.pushes += other.pushes
         self.latencies.merge(other.latencies)
         self.elapsed_s = max(self.elapsed_s, other.elapsed_s)
 
@@ -243,17 +251,20 @@ async def _call(
             return await operation
 
     session = f"session:{customer}"
+    ledger.sessions.add(session)
     for number in itertools.count():
         if time.monotonic() >= end:
             return
         cart, name = f"cart:{customer}:{number // _CART_ITEMS}", f"{customer}:{number}".encode()
         began = time.perf_counter_ns()
+        ledger.requests += 1
         try:
             if not await in_time(shop.renew(session)):
                 ledger.lost_sessions.add(session)
             await in_time(shop.read_cart(cart))
             await in_time(shop.add_item(cart, name))
             ledger.carts[cart].add(name)
+            ledger.pushes += 1
             await in_time(shop.push(name))
             ledger.jobs.add(name)
         except (KVError, RedisError, TimeoutError) as error:
@@ -281,7 +292,7 @@ def _call_blocking(connect: Connect, customer: int, seconds: float, ready: Barri
     return ledger
 
 
-async def _audit(shop: Shop, ledger: _Ledger, readers: int) -> dict[str, int]:
+async def _audit(shop: Shop, ledger: _Ledger, readers: int) -> dict[str, str]:
     """Read all carts and the queue, and count the lost and the doubled operations."""
 
     async def lost_items(carts: Sequence[str]) -> int:
@@ -292,9 +303,11 @@ async def _audit(shop: Shop, ledger: _Ledger, readers: int) -> dict[str, int]:
     queue: list[bytes] = []
     while page := await shop.jobs(len(queue), _PAGE_JOBS):
         queue += page
+    lost_jobs = len(ledger.jobs.difference(queue))
+    writes = sum(map(len, ledger.carts.values())) + len(ledger.jobs) + len(ledger.sessions)
     return {
-        "lost": sum(lost) + len(ledger.jobs.difference(queue)) + len(ledger.lost_sessions),
-        "doubled": len(queue) - len(set(queue)),
+        "lost": out_of(sum(lost) + lost_jobs + len(ledger.lost_sessions), writes),
+        "doubled": out_of(len(queue) - len(set(queue)), len(set(queue))),
     }
 
 
@@ -341,7 +354,7 @@ async def run_blocking(
 
 
 def _figures(
-    ledger: _Ledger, audited: dict[str, int], report: Callable[[str], None]
+    ledger: _Ledger, audited: dict[str, str], report: Callable[[str], None]
 ) -> dict[str, Any]:
     for error, count in ledger.errors.most_common(_ERRORS_SHOWN):
         report(f"{count} times {error}")
@@ -353,7 +366,8 @@ def _figures(
             title: round(latency_ms[name], 1) if latency_ms else None
             for title, name in columns.items()
         },
-        "failed": ledger.errors.total(),
+        "failed": out_of(ledger.errors.total(), ledger.requests),
+        "failed pushes": out_of(ledger.pushes - len(ledger.jobs), ledger.pushes),
         **audited,
     }
 

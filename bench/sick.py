@@ -23,9 +23,9 @@ from functools import partial
 from pathlib import Path
 from statistics import median_high
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, NamedTuple
 
-from bench import driver
+from bench import driver, report
 from bench.driver import Load
 from bench.filled import fill, let_rest
 from bench.peers.processes import program
@@ -42,6 +42,8 @@ _GRACE_S = 2.0
 _VALUE_BYTES = 100
 _SEED = 1
 _CONVERGED_S = 3_600.0
+_FAILURES = ("failed", "dead failed")
+"""The columns with a count of failed operations and its total."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,21 +66,29 @@ class Plan:
         )  # fmt: skip
 
 
-def _during(sickness: AbstractContextManager[None], load: Load, job: Job) -> RunResults:
+class _Run(NamedTuple):
+    failed: int
+    operations: int
+    """All operations since the sickness began, including the failed ones."""
+    later: RunResults
+
+
+def _during(sickness: AbstractContextManager[None], load: Load, job: Job) -> _Run:
     with sickness:
         onset = load.run(dataclasses.replace(job, seconds=_GRACE_S, tag="onset")).tally
         later = load.run(job).tally
-    later.faults += onset.faults
-    return later
+    failed = onset.faults.total() + later.faults.total()
+    return _Run(failed, failed + onset.operations + later.operations, later)
 
 
-def _row(store: str, name: str, sick: RunResults, dead: RunResults) -> Row:
-    row: Row = {"store": store, "sickness": name, "failed": sick.faults.total()}
-    row["dead failed"] = dead.faults.total()
+def _row(store: str, name: str, sick: _Run, dead: _Run) -> Row:
+    row: Row = {"store": store, "sickness": name}
+    for column, run in zip(_FAILURES, (sick, dead), strict=True):
+        row[column] = run.failed, run.operations
     for call, kind in (("get", "read"), ("put", "update")):
         p50, p99, dead_p99 = (
             run.latency[kind].quantile(share) / 1e6 if kind in run.latency else float("inf")
-            for run, share in ((sick, 0.5), (sick, 0.99), (dead, 0.99))
+            for run, share in ((sick.later, 0.5), (sick.later, 0.99), (dead.later, 0.99))
         )
         row[f"{call} p50 ms"], row[f"{call} p99 ms"] = round(p50, 1), round(p99, 1)
         row[f"{call} p99 / dead"] = round(p99 / dead_p99, 1)
@@ -180,7 +190,7 @@ def _etcd(plan: Plan, name: str) -> Row:
     return _row("etcd", name, _run_etcd(plan, name), dead)
 
 
-def _run_etcd(plan: Plan, name: str) -> RunResults:
+def _run_etcd(plan: Plan, name: str) -> _Run:
     job = plan.job(min(plan.keys, 10_000))
     with (
         starter("etcd")(Wanted(parent=plan.parent)) as target,
@@ -206,4 +216,5 @@ def measure(plan: Plan, systems: Sequence[str], names: Sequence[str]) -> Iterato
         for system in systems:
             if system == "kvnode" or name in _ETCD:
                 rows = [_STORES[system](plan, name) for _ in range(plan.rounds)]
-                yield {column: median_high(row[column] for row in rows) for column in rows[0]}
+                median = {column: median_high(row[column] for row in rows) for column in rows[0]}
+                yield median | {column: report.out_of(*median[column]) for column in _FAILURES}

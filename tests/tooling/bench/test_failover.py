@@ -58,7 +58,7 @@ def test_failover_run_in_which_no_node_was_killed_is_an_error() -> None:
 
 def test_failover_reports_failures_seconds_with_errors_and_worst_latency() -> None:
     row = failover.table([a_loss()]).splitlines()[1].split()
-    assert row == ["x", "1", "3", "1", "0.2", "1,234", "2.00", "2.0"]
+    assert row == ["x", "1", "3", "of", "8", "1", "0.2", "1,234", "2.00", "2.0"]
     assert failover.progress(a_loss()) == "x: 3 failed (3 Timeout), worst 1,234 ms"
 
 

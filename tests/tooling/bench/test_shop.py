@@ -45,14 +45,18 @@ class FaultyShop:
 def test_only_acknowledged_writes_count_as_lost_and_extra_jobs_count_as_doubled():
     plan = shop.Plan(callers=1, processes=1, seconds=0.3, timeout_s=5, down_after_ms=1_000)
     row = asyncio.run(shop.run(nullcontext(FaultyShop()), plan, lambda: None, print))
-    assert (row["failed"], row["lost"], row["doubled"]) == (2, 2, 1)
+    counts = [row[name].partition(" of ")[0] for name in ("failed", "lost", "doubled")]
+    assert counts == ["2", "2", "1"]
+    assert row["failed pushes"] == row["failed"]
 
 
 def test_ledgers_of_blocking_callers_are_merged_for_the_audit():
     store, ledger = FaultyShop(), shop._Ledger()
     for customer in (0, 1):
         ledger.merge(shop._call_blocking(lambda: nullcontext(store), customer, 0.1, Barrier(1)))
-    assert asyncio.run(shop._audit(store, ledger, 1)) == {"lost": 2, "doubled": 1}
+    writes, queued = ledger.requests + len(ledger.jobs) + 2, len({*store.queue})
+    audited = asyncio.run(shop._audit(store, ledger, 1))
+    assert audited == {"lost": f"2 of {writes:,}", "doubled": f"1 of {queued:,}"}
     assert ledger.errors.total() == 2
     assert ledger.latencies.total == len(ledger.jobs)
     assert {b"0:0", b"1:0"} <= ledger.jobs
