@@ -261,6 +261,8 @@ class Wave:
             return {}
         if keyspace.isolate_commands or self.calls[0].order is Order.ALONE:
             return latches
+        if session.terms.is_named_pop:  # No conditional write chooses the winner for a counter.
+            return latches
         if not keyspace.max_bytes or keyspace.evict is not Evict.LRU:
             return {}
         keys = [key for call in self.calls if not call.is_one_step for key in call.keys]

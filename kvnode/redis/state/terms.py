@@ -119,6 +119,11 @@ class Terms(NamedTuple):
         """The attempt, if it has a call id."""
         return self.attempt if self.attempt is not None and self.attempt.call_id else None
 
+    @property
+    def is_named_pop(self) -> bool:
+        """Whether the request is a pop by name (kvnode.redis.typed.named_pops)."""
+        return self.identified is not None and bool(self.identified.known_digest)
+
 
 NO_TERMS: Final = Terms()
 ENDED: Final = 1

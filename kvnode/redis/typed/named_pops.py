@@ -8,6 +8,9 @@ therefore first writes two notes (kvnode.redis.values.pop_notes):
   another read would starve the pop of a field that others keep incrementing.
 - The second names the last call that has set out to remove this version of the member.
 
+A pop takes its latch at a majority even in a keyspace without isolation. Otherwise two callers
+could both delete a counter, and both get its value.
+
 Invariant: a value that the client does not know is removed only after it has been noted.
 """
 
@@ -46,8 +49,7 @@ class Outcome(NamedTuple):
 
 def is_named_pop(session: Session, names: int) -> bool:
     """Return whether the removal of this many members must run as a `NamedPop`."""
-    attempt = session.terms.identified
-    return attempt is not None and bool(attempt.known_digest) and names == 1
+    return session.terms.is_named_pop and names == 1
 
 
 class NamedPop:

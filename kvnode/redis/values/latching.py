@@ -100,10 +100,20 @@ def _acquire(session: Session, wanted: Wanted, *, compares: bool) -> Hold | None
     if not any(wanted.values()):
         return None
     held = session.latches
-    hold = session.host.node.latches.acquire(wanted, overtakes=bool(held.holds), compares=compares)
+    hold = session.host.node.latches.acquire(
+        wanted,
+        overtakes=bool(held.holds),
+        needs_isolation=session.terms.is_named_pop and not _is_isolated(session),
+        compares=compares,
+    )
     held.holds.append(hold)
     held.names.update(*wanted.values())
     return hold
+
+
+def _is_isolated(session: Session) -> bool:
+    keyspace = session.host.node.replica.topology.keyspace(session.keyspace)
+    return keyspace is None or keyspace.isolate_commands
 
 
 def release_latches(session: Session) -> None:

@@ -11,7 +11,7 @@ from kvnode.redis.server.grpc_streams import _CommandStream
 from kvnode.redis.state.terms import Terms
 from kvnode.redis.typed import member_pops, named_pops
 from kvnode.redis.typed.lists import claims, takers
-from kvnode.redis.values import attempts
+from kvnode.redis.values import attempts, latching
 from tests.sim.bugs.planted import Place, mutant
 
 
@@ -80,6 +80,12 @@ def _no_notes_of_counts() -> Sequence[Place]:
     """An increment hides the pop's delete, so the retry removes the new count instead."""
     read_note = named_pops.read_note
     return [(named_pops, "read_note", lambda session, key, _: read_note(session, key, b""))]
+
+
+@mutant("a pop by name is not isolated", breaks="17-units-stay")
+def _pop_without_latch() -> Sequence[Place]:
+    """In a keyspace without isolation, two callers delete a counter and both get its value."""
+    return [(latching, "_is_isolated", lambda session: True)]
 
 
 @mutant("a retried increment has no running total", breaks="17-counted-once")

@@ -77,6 +77,8 @@ class Hold:
     """Whether the topology or a peer's state has changed since the parts were chosen."""
     is_everywhere: bool = False
     """Whether it needs every node at which a command can latch its keys, and not a majority."""
+    needs_isolation: bool = False
+    """Whether it needs a majority even in a keyspace whose commands are not isolated."""
     compared: str = ""
     """The keyspace whose leaves the hold compares, or empty if it compares none."""
     candidates: dict[int, LeafMatch] = field(default_factory=dict)
@@ -117,6 +119,7 @@ class Latches:
         *,
         overtakes: bool = False,
         is_everywhere: bool = False,
+        needs_isolation: bool = False,
         compares: bool = False,
     ) -> Hold:
         """Begin to take latches.
@@ -125,14 +128,16 @@ class Latches:
             wanted: The latches.
             overtakes: Whether the command holds others already.
             is_everywhere: As in `Hold`.
+            needs_isolation: As in `Hold`. Such a hold compares no leaves.
             compares: Whether the command is going to read, and so wants `Hold.matches`.
         """
         if self._topology is not self._current_topology():
             self.refresh()
         hold = Hold(wanted, overtakes, [], [], is_everywhere=is_everywhere)
+        hold.needs_isolation = needs_isolation
         self.holds[hold] = None
         hold.parts = parts = self._plan(hold, ())
-        if compares and len(wanted) == 1:
+        if compares and len(wanted) == 1 and not needs_isolation:
             self._begin_comparing(hold)
         for part in parts:
             if part[2] or not self._request(hold, part, waits=part is parts[-1]):
@@ -303,7 +308,7 @@ class Latches:
 
     def _plan(self, hold: Hold, in_use: Collection[int]) -> list[_Part]:
         by_node: dict[int, Modes] = {}
-        quorums = {} if in_use else self._quorums
+        quorums = {} if in_use or hold.needs_isolation else self._quorums
         hold.lacks_majority = False
         for keyspace, modes in hold.wanted.items():
             for name, mode in modes.items():
@@ -313,7 +318,7 @@ class Latches:
                 else:
                     quorum = quorums.get(place)
                 if quorum is None:
-                    quorum = quorums[place] = self._quorum(*place, in_use)
+                    quorum = quorums[place] = self._quorum(*place, hold, in_use)
                 hold.lacks_majority |= quorum.lacks_majority
                 for node in quorum.nodes:
                     if node in by_node:
@@ -322,11 +327,15 @@ class Latches:
                         by_node[node] = {name: mode}
         return _in_order(by_node)
 
-    def _quorum(self, name: str, partition: int, in_use: Collection[int]) -> LatchQuorum:
+    def _quorum(
+        self, name: str, partition: int, hold: Hold, in_use: Collection[int]
+    ) -> LatchQuorum:
         # A transaction can create a keyspace by SELECT, which copies the settings of the default.
         topology = self._topology
         keyspace = topology.keyspace(name) or topology.keyspace(DEFAULT_KEYSPACE)
-        if keyspace is None or not (keyspace.isolate_commands and self._is_supported):
+        if keyspace is None or not self._is_supported:
+            return LatchQuorum((self._number,))
+        if not (keyspace.isolate_commands or hold.needs_isolation):
             return LatchQuorum((self._number,))
         return choose_quorum(
             topology,

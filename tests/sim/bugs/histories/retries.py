@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from tests.sim.bugs.planted import history
 from tests.sim.checks.story import Broken
 from tests.sim.run import run
@@ -14,7 +16,7 @@ _FILLED_US = ONSET_US - LEAD_US
 _TIMES_US = range(ONSET_US - 9_000, ONSET_US + 1_000, 1_500)
 
 
-def _play(script, _seed: int, *, fault: str) -> None:
+def _play(script, _seed: int, *, fault: str, **settings) -> None:
     operations = [
         Operation(
             id=f"c{number}", at_us=at_us, client=node, kind=KIND, keyspace="default", key=key,
@@ -23,6 +25,7 @@ def _play(script, _seed: int, *, fault: str) -> None:
         for number, (key, at_us, node, *lines) in enumerate(script())
     ]  # fmt: skip
     plan = with_fault(1, 3, fault, _SICK, 2_200_000, operations)
+    plan = replace(plan, keyspaces=tuple(replace(each, **settings) for each in plan.keyspaces))
     if (violation := run(plan).violation) is not None:
         raise Broken(violation.invariant, violation.message)
 
@@ -82,6 +85,14 @@ def a_count_begins_again_before_its_pop_is_retried():
         yield f"&till.hash.{at_us}", _FILLED_US, _SICK, "incr n 1"
         yield f"&till.hash.{at_us}", at_us - 5_000, _SICK, "take n"
         yield f"&till.hash.{at_us}", ONSET_US + 60_000, _HEALTHY, "incr n 4"
+
+
+@history(_play, "a pop by name is not isolated", fault="pause", isolate_commands=False)
+def two_callers_pop_a_count_without_isolation():
+    for at_us in _TIMES_US:
+        yield f"&till.hash.{at_us}", _FILLED_US, _SICK, "incr n 1"
+        for node in (_HEALTHY, _HEALTHY + 1):
+            yield f"&till.hash.{at_us}", at_us - 100_000, node, "take n"
 
 
 @history(_play, "a retried increment has no running total", fault="lost replies")
