@@ -246,6 +246,27 @@ def test_old_and_new_clients_share_typed_keys_through_an_upgrade_and_a_downgrade
     assert_no_node_crashed(nodes)
 
 
+@pytest.mark.long
+def test_data_that_was_written_after_an_upgrade_survives_a_downgrade_under_load(
+    released: Released, trees: Trees
+) -> None:
+    nodes, kinds = released(LATEST), RELEASES[LATEST].kinds
+    old = nodes.local
+    with working_client(nodes, trees(LATEST), "old"), working_client(nodes, TODAY, "new"):
+        for node in nodes.ids:
+            upgrade(nodes, node)
+        run(TODAY.client(nodes.seeds, "write", *kinds))
+        nodes.local = old
+        for node in nodes.ids:
+            nodes.stop(node)
+            nodes.start(node)
+            nodes.wait_linked()
+            check_today(nodes, kinds)
+    assert {*versions(nodes).values()} == {RELEASES[LATEST].reports}
+    run(trees(LATEST).client(nodes.seeds, "check", *kinds))
+    assert_no_node_crashed(nodes)
+
+
 @pytest.mark.parametrize("name", long_except(EARLIER, EARLIER[0], EARLIER[-1]))
 def test_a_rolling_upgrade_keeps_all_data_and_serves_old_and_new_clients(
     name: str, released: Released, trees: Trees, tmp_path: Path
