@@ -1,7 +1,9 @@
 """The one way in which kvnode writes a file, so that it survives a crash or a power cut.
 
 The content goes to a temporary file in the same directory, which is synced and then renamed over
-the target. The directory is synced last, because only that makes the new name durable.
+the target. The directory is synced last, because only that makes the new name durable. Where the
+file system allows it, the temporary file has no name until it is complete, so that a killed process
+leaves no partial file behind.
 
 When a call returns, its effect is on the disk. When writing fails, the previous content is intact.
 The target is treated as a shell redirection treats it: symbolic links are followed, an existing
@@ -31,6 +33,8 @@ _UNKNOWN = {errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL}
 """The errors of file systems without F_FULLFSYNC, such as network file systems."""
 _NO_HARD_LINKS = (errno.EPERM, errno.ENOTSUP)
 """The errors of file systems without hard links (vfat, some network shares)."""
+_NAMELESS: int | None = getattr(os, "O_TMPFILE", None) if Path("/proc/self/fd").is_dir() else None
+"""The flag that opens a file without a name, if the system can give it one later."""
 
 
 def sync_open(descriptor: int) -> None:
@@ -77,9 +81,8 @@ def writing(path: AnyPath, *, mode: int = 0o666, exclusive: bool = False) -> Ite
         return
     target = Path(os.path.realpath(named))
     draft = target.with_name(f".{target.name[:48]}.{secrets.token_hex(6)}.tmp")
-    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
     try:
-        descriptor = os.open(draft, flags, mode if existing is None else 0o600)
+        descriptor, has_name = _open_draft(draft, mode if existing is None else 0o600)
     except OSError as error:  # The name of the temporary file would mean nothing to the user.
         raise OSError(error.errno, error.strerror, str(target.parent)) from None
     try:
@@ -88,6 +91,8 @@ def writing(path: AnyPath, *, mode: int = 0o666, exclusive: bool = False) -> Ite
                 _copy_permissions(existing, descriptor)
             yield file
             file.flush()
+            if not has_name:  # Python follows this link only if it gets a `src_dir_fd`.
+                os.link(f"/proc/self/fd/{descriptor}", draft, src_dir_fd=descriptor)
             sync_open(descriptor)
         if exclusive:
             _link(draft, target)
@@ -124,15 +129,33 @@ def is_stream(path: AnyPath) -> bool:
     return named.exists() and (not named.is_file() or _descriptor_of(named) is not None)
 
 
+def is_disk_full(error: BaseException) -> bool:
+    """Return whether a named file could not be written for lack of space or quota."""
+    return (
+        isinstance(error, OSError)
+        and error.errno in (errno.ENOSPC, errno.EDQUOT)
+        and error.filename is not None
+    )
+
+
 @contextmanager
 def _naming(path: Path) -> Iterator[None]:
     """Add the file name to disk-full, quota and file-too-large errors, which come without one."""
     try:
         yield
     except OSError as error:
-        if error.filename is None and error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
+        is_unnamed = error.filename is None or error.filename2 is not None  # A link or a rename.
+        if is_unnamed and error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
             error.filename = str(path)
         raise
+
+
+def _open_draft(draft: Path, mode: int) -> tuple[int, bool]:
+    """Create a temporary file; return its descriptor, and whether it has its name already."""
+    if _NAMELESS is not None:
+        with suppress(OSError):  # Some file systems, such as NFS, have no files without a name.
+            return os.open(draft.parent, os.O_WRONLY | _NAMELESS, mode), False
+    return os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), True
 
 
 def _open_stream(path: Path) -> BinaryIO:

@@ -11,10 +11,11 @@ import json
 import sys
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 
 from kvnode.cli import terminal
-from kvnode.cli.backup.folder import BackupFolder, Snapshot, segments_of
-from kvnode.cli.errors import FAILED, CommandError
+from kvnode.cli.backup.folder import BackupFolder, Snapshot
+from kvnode.cli.errors import FAILED, CommandError, describe_error
 
 LATEST = "latest"
 
@@ -23,6 +24,7 @@ def show(folder: BackupFolder, keyspaces: Sequence[str], *, as_json: bool) -> in
     """Print the snapshots that hold these keyspaces, the oldest first; return the exit status."""
     with folder.being_read():
         snapshots, unreadable = _load_all(folder)
+        _note_leftovers(folder)
     snapshots = [each for each in snapshots if _holds(each, keyspaces)]
     if as_json:
         listed = [
@@ -48,6 +50,14 @@ def show(folder: BackupFolder, keyspaces: Sequence[str], *, as_json: bool) -> in
     for error in unreadable.values():
         print(f"kvnode: {error}", file=sys.stderr)
     return FAILED if unreadable else 0
+
+
+def _note_leftovers(folder: BackupFolder) -> None:
+    # The caller reports unreadable snapshots, and a running backup may rename a file meanwhile.
+    with suppress(CommandError, OSError):
+        if size := sum(each.stat().st_size for each in folder.leftovers()):
+            note = f"{terminal.size(size)} belong to no finished backup"
+            print(f"note: {note}; the next backup frees that space", file=sys.stderr)
 
 
 def warn_if_incomplete(snapshot: Snapshot) -> None:
@@ -116,7 +126,9 @@ def choose(
     return chosen
 
 
-def prune(folder: BackupFolder, taken: Snapshot, keep: int, *, all_clusters: bool) -> None:
+def prune(
+    folder: BackupFolder, cluster_id: str, keep: int, *, all_clusters: bool, taken: str = ""
+) -> bool:
     """Keep the latest snapshots of each keyspace, remove the others, and report the result.
 
     Empty snapshots never displace this cluster's last one in which a keyspace has keys. Likewise,
@@ -124,20 +136,24 @@ def prune(folder: BackupFolder, taken: Snapshot, keep: int, *, all_clusters: boo
 
     Args:
         folder: The backups, open for writing.
-        taken: The snapshot that was just taken. It stays even if the clock was set back.
+        cluster_id: The cluster that is being backed up.
         keep: The number of snapshots to keep of each keyspace.
-        all_clusters: Whether the snapshots of other clusters than that of `taken` are included.
+        all_clusters: Whether the snapshots of other clusters are included.
+        taken: The snapshot that was just taken, if any. It stays even if the clock was set back.
+
+    Returns:
+        Whether a snapshot was removed.
     """
-    snapshots, unreadable = _load_all(folder)
-    snapshots.sort(key=lambda each: (each.name == taken.name, each.name), reverse=True)
-    counted = [each for each in snapshots if all_clusters or each.cluster_id == taken.cluster_id]
+    snapshots, _ = _load_all(folder)
+    snapshots.sort(key=lambda each: (each.name == taken, each.name), reverse=True)
+    counted = [each for each in snapshots if all_clusters or each.cluster_id == cluster_id]
     kept, obsolete = Counter[str](), set[str]()
     with_keys, complete = set[str](), set[str]()
     for snapshot in counted:
         filled = {space.name for space in snapshot.keyspaces if space.keys}
         last_of = filled - (with_keys if snapshot.may_lack_writes else complete)
         if all(kept[name] >= keep for name in _names(snapshot)):
-            if last_of and snapshot.cluster_id == taken.cluster_id:
+            if last_of and snapshot.cluster_id == cluster_id:
                 flaw = "may lack writes" if last_of & with_keys else "have no keys"
                 why = f"later backups {flaw} of keyspace {', '.join(sorted(last_of))}"
                 print(f"kept {snapshot.name}, because {why}", file=sys.stderr)
@@ -147,10 +163,10 @@ def prune(folder: BackupFolder, taken: Snapshot, keep: int, *, all_clusters: boo
         if not snapshot.may_lack_writes:
             complete |= filled
         kept.update(_names(snapshot))
-    needed = {name for each in snapshots if each.name not in obsolete for name in segments_of(each)}
-    if not folder.remove(obsolete, None if unreadable else needed):
+    if not folder.remove(obsolete):
         print("removed nothing, because another command is reading the backups", file=sys.stderr)
-        return
+        return False
+    free_space(folder)
     if obsolete:
         print(f"removed {terminal.count(len(obsolete), 'older backup')}")
     if others := len(snapshots) - len(counted):
@@ -159,8 +175,16 @@ def prune(folder: BackupFolder, taken: Snapshot, keep: int, *, all_clusters: boo
             f"kept {left} of other clusters; --all-clusters makes --keep apply to them too",
             file=sys.stderr,
         )
-    for error in unreadable.values():
-        print(f"{error}; no space is freed until that file is removed", file=sys.stderr)
+    return bool(obsolete)
+
+
+def free_space(folder: BackupFolder) -> None:
+    """Remove the files that no snapshot uses. A backup can do without that, so only warn."""
+    try:
+        folder.remove_leftovers()
+    except (CommandError, OSError) as error:
+        why, _ = describe_error(error)
+        print(f"{why}; no space is freed until that file is repaired or removed", file=sys.stderr)
 
 
 def _load_all(folder: BackupFolder) -> tuple[list[Snapshot], dict[str, CommandError]]:

@@ -23,7 +23,8 @@ def _backup(parser: Parser) -> None:
     )
     parser.add_argument(
         "--keep", type=integer("a whole number of backups", 1, 1_000_000), metavar="N",
-        help="after the backup, keep only this cluster's latest N backups of each keyspace",
+        help="after the backup, or earlier if the disk is full, keep only this cluster's latest N "
+            "backups of each keyspace",
     )  # fmt: skip
     parser.add_argument(
         "--all-clusters", action="store_true",

@@ -5,7 +5,10 @@ serves requests. A backup is therefore complete even with a node down, and conta
 was acknowledged before it started. With several regions, that takes a majority in each of them,
 because a `local` write may exist in only one. Later writes may or may not be included.
 
-A snapshot appears only when it is complete and durable, and older ones are removed only after that.
+A snapshot appears only when it is complete and durable. Older ones are removed only after that, or
+if the disk is full, and the latest `--keep` always stay. A backup that fails removes its files, and
+the next backup removes those of one that was killed.
+
 A keyspace that is dropped during the backup is left out, unless the user asked for it by name.
 """
 
@@ -18,6 +21,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 
 import kvclient
 from kvclient._calls.raw_keyspace import RawKeyspace, SavedRecord
@@ -34,6 +38,7 @@ from kvnode.cli.progress import Progress, progress
 from kvnode.cli.repair.losses import warn_of_losses
 from kvnode.cli.repair.missed_writes import wait_for_replicas
 from kvnode.core.versions.saved import is_saved_typed
+from kvnode.storage.durable import is_disk_full
 
 _ATTEMPTS = 3
 """The maximum number of attempts to back up a keyspace that is dropped and recreated while it is
@@ -63,24 +68,9 @@ def backup(arguments: Arguments) -> int:
     if arguments.verify:
         with folder.being_read():
             return verify(folder)
-    began, written = time.monotonic(), ByteCounts()
     with folder.written():
-        with progress("saved", noun="keys") as shown:
-            writer = BackupWriter(folder, written, shown)
-            snapshot, saved_users = asyncio.run(_read_cluster(arguments, folder, writer))
-        with interrupts.deferred():
-            folder.save(snapshot, saved_users, has_typed_keys=writer.has_typed_keys)
-            pruning = "--keep may not have removed all older backups"
-            rest = pruning if arguments.keep else "earlier backups are unchanged"
-            interrupts.set_outcome(f"backup {snapshot.name} was saved; {rest}")
-        took, keys = (
-            terminal.seconds(time.monotonic() - began),
-            terminal.count(snapshot.keys, "key"),
-        )
-        new, old = terminal.size(written.new_bytes), terminal.size(written.old_bytes)
-        print(f"saved {keys} as {snapshot.name} in {took}: {new} written, {old} reused", flush=True)
-        if arguments.keep:
-            catalog.prune(folder, snapshot, arguments.keep, all_clusters=arguments.all_clusters)
+        catalog.free_space(folder)
+        asyncio.run(_back_up(arguments, folder))
     return 0
 
 
@@ -95,13 +85,8 @@ def _check_usage(arguments: Arguments) -> None:
         raise UsageError("--all-clusters needs --keep N")
 
 
-async def _read_cluster(
-    arguments: Arguments, folder: BackupFolder, writer: BackupWriter
-) -> tuple[Snapshot, list[users.SavedUser] | None]:
-    """Write the data files (segments) of a backup. Return the snapshot that lists them, and the
-    users to save.
-    """
-    began, named = datetime.now(UTC), list(dict.fromkeys(arguments.keyspace))
+async def _back_up(arguments: Arguments, folder: BackupFolder) -> None:
+    """Take a backup and apply --keep. If the disk is full, apply --keep first and try again."""
     async with kvclient.AsyncClient(
         target.reachable(arguments),
         timeout=arguments.timeout,
@@ -110,49 +95,96 @@ async def _read_cluster(
         bounds=target.scan_bounds(arguments, conflicts=sys.maxsize),
         **target.region_options(arguments),
     ) as client:
-        topology = client.topology
-        target.check_cluster(topology.cluster_id, arguments)
-        if unknown := [name for name in named if name not in topology.keyspaces]:
-            there = ", ".join(topology.keyspaces)
-            raise CommandError(f"keyspace {unknown[0]!r} not found; available: {there}")
-        names = named or list(topology.keyspaces)
-        may_lack_writes = not await wait_for_replicas(topology, names, arguments.timeout)
-        spaces = []
-        for name in names:
-            stored = client.keyspace(name).stored()
-            settings = client.topology.keyspaces.get(name, topology.keyspaces[name])
-            others = [topology.keyspaces[each] for each in topology.keyspaces if each != name]
-            space = await save_keyspace(writer, settings, stored, others)
-            if space is not None:
-                spaces.append(space)
-                if client.topology.generations.get(name) != topology.generations.get(name):
-                    may_lack_writes = True
-                    print(
-                        f"warning: keyspace {name!r} was flushed or recreated during the backup, "
-                        "so the backup may lack its earlier contents",
-                        file=sys.stderr,
-                    )
-            elif named:
-                raise CommandError(
-                    f"no backup was saved: keyspace {name!r} was dropped during the backup"
-                )
-            else:
+        cluster_id, keep = client.topology.cluster_id, arguments.keep
+        target.check_cluster(cluster_id, arguments)
+        prune = partial(
+            catalog.prune, folder, cluster_id.hex(), keep, all_clusters=arguments.all_clusters
+        )
+        while True:  # Each further attempt needs a snapshot to be removed.
+            try:
+                name = await _take(arguments, folder, client)
+                break
+            except BaseException as error:
+                catalog.free_space(folder)
+                if not is_disk_full(error):
+                    raise
+                interrupts.set_outcome("no backup was saved; --keep may have removed older ones")
+                if not (keep and prune()):
+                    raise CommandError(
+                        f"no backup was saved: {describe_error(error)[0]}; enlarge the disk, or "
+                        "pass --keep with fewer backups than `--list` shows"
+                    ) from error
+    if keep:
+        prune(taken=name)
+
+
+async def _take(arguments: Arguments, folder: BackupFolder, client: kvclient.AsyncClient) -> str:
+    """Save a snapshot, report it, and return its name."""
+    began, written = time.monotonic(), ByteCounts()
+    with progress("saved", noun="keys") as shown:
+        writer = BackupWriter(folder, written, shown)
+        snapshot, saved_users = await _read_cluster(arguments, folder, client, writer)
+    folder.check_segments(snapshot)
+    with interrupts.deferred():
+        folder.save(snapshot, saved_users, has_typed_keys=writer.has_typed_keys)
+        pruning = "--keep may not have removed all older backups"
+        rest = pruning if arguments.keep else "earlier backups are unchanged"
+        interrupts.set_outcome(f"backup {snapshot.name} was saved; {rest}")
+    took, keys = terminal.seconds(time.monotonic() - began), terminal.count(snapshot.keys, "key")
+    new, old = terminal.size(written.new_bytes), terminal.size(written.old_bytes)
+    print(f"saved {keys} as {snapshot.name} in {took}: {new} written, {old} reused", flush=True)
+    return snapshot.name
+
+
+async def _read_cluster(
+    arguments: Arguments, folder: BackupFolder, client: kvclient.AsyncClient, writer: BackupWriter
+) -> tuple[Snapshot, list[users.SavedUser] | None]:
+    """Write the data files (segments) of a backup. Return the snapshot that lists them, and the
+    users to save.
+    """
+    began, named = datetime.now(UTC), list(dict.fromkeys(arguments.keyspace))
+    topology = client.topology
+    if unknown := [name for name in named if name not in topology.keyspaces]:
+        there = ", ".join(topology.keyspaces)
+        raise CommandError(f"keyspace {unknown[0]!r} not found; available: {there}")
+    names = named or list(topology.keyspaces)
+    may_lack_writes = not await wait_for_replicas(topology, names, arguments.timeout)
+    spaces = []
+    for name in names:
+        stored = client.keyspace(name).stored()
+        settings = client.topology.keyspaces.get(name, topology.keyspaces[name])
+        others = [topology.keyspaces[each] for each in topology.keyspaces if each != name]
+        space = await save_keyspace(writer, settings, stored, others)
+        if space is not None:
+            spaces.append(space)
+            if client.topology.generations.get(name) != topology.generations.get(name):
+                may_lack_writes = True
                 print(
-                    f"keyspace {name!r} was dropped during the backup, and is left out",
+                    f"warning: keyspace {name!r} was flushed or recreated during the backup, "
+                    "so the backup may lack its earlier contents",
                     file=sys.stderr,
                 )
-        may_lack_writes |= await asyncio.to_thread(warn_of_losses, topology, names)
-        lost = await _settled_conflicts(client, spaces)
-        snapshot = Snapshot(
-            name=folder.new_name(began),
-            cluster=topology.name,
-            cluster_id=topology.cluster_id.hex(),
-            ended=f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}",
-            keyspaces=tuple(spaces),
-            conflicts=tuple(writer.conflicts(lost)),
-            may_lack_writes=may_lack_writes or writer.has_unstable_keys,
-        )
-        return snapshot, None if named else await users.read(client)
+        elif named:
+            raise CommandError(
+                f"no backup was saved: keyspace {name!r} was dropped during the backup"
+            )
+        else:
+            print(
+                f"keyspace {name!r} was dropped during the backup, and is left out",
+                file=sys.stderr,
+            )
+    may_lack_writes |= await asyncio.to_thread(warn_of_losses, topology, names)
+    lost = await _settled_conflicts(client, spaces)
+    snapshot = Snapshot(
+        name=folder.new_name(began),
+        cluster=topology.name,
+        cluster_id=topology.cluster_id.hex(),
+        ended=f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}",
+        keyspaces=tuple(spaces),
+        conflicts=tuple(writer.conflicts(lost)),
+        may_lack_writes=may_lack_writes or writer.has_unstable_keys,
+    )
+    return snapshot, None if named else await users.read(client)
 
 
 async def save_keyspace(

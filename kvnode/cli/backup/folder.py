@@ -9,6 +9,7 @@
 A segment is stored once, however many snapshots use it. A snapshot appears only after all its
 segments are durable, and disappears durably before any of them is removed. A read returns what was
 written, or raises an error that names the file. Other users of the machine can read none of it.
+Only the holder of the lock removes files, so a running backup never loses its unlisted segments.
 
 A snapshot has several files because earlier releases reject unknown fields in the first one.
 """
@@ -126,9 +127,8 @@ class BackupFolder:
         Raises:
             CommandError: The directory holds other files, or another backup into it is running.
         """
-        is_new = self.path.is_dir() and not self._snapshots.is_dir()
-        entries = {entry.name for entry in self.path.iterdir()} if is_new else set()
-        if others := sorted(entries - _VOLUME_ENTRIES):
+        entries = {entry.name for entry in self.path.iterdir()} if self.path.is_dir() else set()
+        if (others := sorted(entries - _VOLUME_ENTRIES)) and not self._snapshots.is_dir():
             raise CommandError(
                 f"{self.path} holds other files: name a new directory, an empty one, or one "
                 f"that holds backups (found: {others[0]})"
@@ -270,28 +270,47 @@ class BackupFolder:
         place = self._users_file(name)
         return list(_read_document(place)["users"]) if place.exists() else None
 
-    def remove(self, names: Collection[str], needed: Collection[str] | None) -> bool:
-        """Remove snapshots, and then the files that no snapshot uses.
+    def check_segments(self, snapshot: Snapshot) -> None:
+        """Raise DamagedBackup if a segment is missing, as it can be where locks have no effect."""
+        for place in map(self._place, segments_of(snapshot)):
+            if not place.exists():
+                raise DamagedBackup(f"no backup was saved: another process has removed {place}")
 
-        Args:
-            names: The snapshots to remove.
-            needed: The segments of all other snapshots. None: unknown, so every segment stays.
+    def remove(self, names: Collection[str]) -> bool:
+        """Remove snapshots, which makes leftovers of the files that only they use.
 
         Returns:
             False if nothing was removed because another process is reading the folder.
         """
         with self._lock_snapshots(fcntl.LOCK_EX | fcntl.LOCK_NB) as is_free:
-            if not is_free:
-                return False
-            for name in names:
-                remove_file(self._snapshot_file(name))
-                remove_file(self._users_file(name))
-                remove_file(self._stale_file(name))
-            for place in self._data.glob("*/*"):
-                is_unused = needed is not None and place.name not in needed
-                if _DRAFT.fullmatch(place.name) or (is_unused and _NAME.fullmatch(place.name)):
-                    place.unlink()
-        return True
+            if is_free:
+                for name in names:
+                    self._snapshot_file(name).unlink(missing_ok=True)
+            return is_free
+
+    def leftovers(self) -> Iterator[Path]:
+        """Yield the files that backups have written, and that no snapshot uses.
+
+        Raises:
+            CommandError, OSError: A snapshot cannot be read, so it may use any segment.
+        """
+        files = [*self._data.glob("*/*"), *self._snapshots.iterdir()]
+        yield from (each for each in files if _DRAFT.fullmatch(each.name))
+        used: set[str] = set()
+        for name in self.names():
+            snapshot = _snapshot(_read_document(self._snapshot_file(name)))
+            # The two names differ if the user has renamed the file.
+            used.update((name, snapshot.name), segments_of(snapshot))
+        for each in files:
+            is_ours = _NAME.fullmatch(each.name) or each.suffix in (".users", ".stale")
+            if is_ours and each.stem not in used:
+                yield each
+
+    def remove_leftovers(self) -> None:
+        """Remove the `leftovers`, which needs no free space. The folder must be `written`."""
+        sync_folder(self._snapshots)  # A removed snapshot must not return after a power cut.
+        for place in self.leftovers():
+            place.unlink(missing_ok=True)
 
     def _snapshot_file(self, name: str) -> Path:
         return self._snapshots / f"{name}.json"

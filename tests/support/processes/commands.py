@@ -41,9 +41,9 @@ def run(cluster: Cluster, *words: object, status: int = 0, typed: str = "") -> s
 
 
 @contextmanager
-def suspended(cluster: Cluster, *words: object) -> Iterator[subprocess.Popen[str]]:
-    """Start a command, and provide its process once it has stopped itself after its first key."""
-    program = tripwire.program(after=1, signal=signal.SIGSTOP)
+def suspended(cluster: Cluster, *words: object, after: int = 1) -> Iterator[subprocess.Popen[str]]:
+    """Start a command, and provide its process once it has stopped itself after `after` keys."""
+    program = tripwire.program(after=after, signal=signal.SIGSTOP)
     process = subprocess.Popen(
         [*program, *map(str, words), "--seeds", cluster.seeds],
         stdout=subprocess.PIPE,

@@ -14,6 +14,12 @@ import pytest
 from kvnode.storage import durable
 
 
+@pytest.fixture(autouse=True, params=["as the system allows", "with named temporary files"])
+def _drafts(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param == "with named temporary files":
+        monkeypatch.setattr(durable, "_NAMELESS", 0)  # Opening a directory for writing fails.
+
+
 @pytest.fixture
 def synced(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The paths that were synced so far."""
@@ -31,12 +37,17 @@ def synced(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 def test_file_is_synced_before_the_rename_and_its_directory_afterwards(
-    tmp_path: Path, synced: list[str]
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    synced = []
+    monkeypatch.setattr(
+        durable, "sync_open", lambda fd: synced.append((os.fstat(fd).st_ino, *tmp_path.iterdir()))
+    )
     durable.write_file(tmp_path / "a", "text")
-    draft, folder = map(Path, synced)
+    (first, draft), (second, final) = synced
     assert draft.match(".a.*.tmp")
-    assert draft.parent == folder == tmp_path
+    assert final == tmp_path / "a"
+    assert (first, second) == (final.stat().st_ino, tmp_path.stat().st_ino)
     assert (tmp_path / "a").read_text() == "text"
 
 

@@ -31,7 +31,8 @@ def latest(folder: BackupFolder, *keyspaces: str, cluster: str | None = None) ->
 
 
 def prune(folder: BackupFolder, keep: int, *, all_clusters: bool = False) -> list[str]:
-    catalog.prune(folder, folder.load(folder.names()[-1]), keep, all_clusters=all_clusters)
+    taken = folder.load(folder.names()[-1])
+    catalog.prune(folder, taken.cluster_id, keep, all_clusters=all_clusters, taken=taken.name)
     return folder.names()
 
 
@@ -178,7 +179,7 @@ def test_the_new_backup_is_kept_even_if_the_clock_was_set_back(folder):
     for name in ("2027", "2026"):
         folder.save(snapshot(name))
 
-    catalog.prune(folder, snapshot("2026"), 1, all_clusters=False)
+    catalog.prune(folder, "00", 1, all_clusters=False, taken="2026")
 
     assert folder.names() == ["2026"]
 
@@ -288,3 +289,32 @@ def test_only_a_snapshot_with_a_new_setting_needs_the_format_of_0_4_0(tmp_path, 
     ):
         assert (name in text) is (name in settings)
     assert folder.load("1") == saved
+
+
+def test_only_the_files_that_no_backup_uses_are_freed(folder):
+    snapshots = folder.path / "snapshots"
+    folder.save(replace(snapshot("1", folder.add(b"1")[0]), may_lack_writes=True), users=[])
+    folder.save(replace(snapshot("2"), conflicts=(folder.add(b"2")[0],)), users=[])
+    (snapshots / "2.json").rename(snapshots / "renamed.json")
+    shard = files(folder.path)[0].parent
+    for foreign in (shard / "notes.txt", snapshots / "notes.txt"):
+        foreign.touch()
+    before = sorted(each for each in folder.path.rglob("*") if each.is_file())
+    folder.add(b"of a killed backup")
+    for left in (shard / ".a.1.tmp", snapshots / ".3.json.1.tmp", snapshots / "3.users"):
+        left.touch()
+
+    with BackupFolder(folder.path).being_read():
+        catalog.free_space(folder)
+
+    assert sorted(each for each in folder.path.rglob("*") if each.is_file()) == before
+
+
+def test_a_snapshot_that_cannot_be_opened_keeps_all_segments_and_fails_no_backup(folder, capsys):
+    folder.add(b"segment")
+    (unopenable := folder.path / "snapshots" / "1.json").mkdir()
+
+    catalog.free_space(folder)
+
+    assert len(files(folder.path)) == 1
+    assert str(unopenable) in capsys.readouterr().err
