@@ -92,7 +92,7 @@ def seeds(text: str) -> tuple[str, ...]:
 def peer(text: str) -> tuple[str, str]:
     """Parse ID=HOST:PORT."""
     name, equals, where = text.partition("=")
-    if not equals or not name:
+    if not equals or not name or "@" in text:  # Only a whole login can be hidden in the error.
         raise _expected("ID=HOST:PORT", text)
     return name, address(where)
 

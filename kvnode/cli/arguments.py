@@ -13,6 +13,7 @@ import re
 import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from typing import NoReturn
 
@@ -30,6 +31,9 @@ them.
 """
 _FLAG = re.compile(r"--?[^-\d\s.]\S*$|--\S+$")
 """Matches what argparse treats as an option: not a negative number, and without spaces."""
+_NO_PASSWORD_ARGUMENT = (
+    "unexpected argument: --password takes no value, but prompts for one or reads it from a pipe"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +91,8 @@ def parse(name: str, command: Command, words: Sequence[str]) -> Arguments:
     arguments, extra = parser.parse_known_args(words)
     if CHANGE_WORDS in arguments:
         setattr(arguments, CHANGE_WORDS, extra)
+    elif extra and "password" in arguments:
+        parser.error(_NO_PASSWORD_ARGUMENT)
     elif extra:
         parser.error(f"unexpected {extra[0]!r}")
     if "url" in arguments:
@@ -102,14 +108,24 @@ def _refuse_unknown_flags(parser: Parser, words: Sequence[str]) -> None:
     known = [flag for action in actions for flag in action.option_strings]
     known += parser.get_default(CHANGE_WORDS) or ()
     takes_words = not all(action.option_strings for action in actions)
-    for word in words:
+    for previous, word in pairwise(["", *words]):
         if word == "--":
             return
         flag = word.partition("=")[0]
-        if _FLAG.match(flag) and flag not in known:
+        is_unknown = _FLAG.match(flag) and flag not in known
+        is_password = word.startswith("--password=") or (is_unknown and previous == "--password")
+        if is_password and "--password" in known:
+            parser.error(_NO_PASSWORD_ARGUMENT)
+        if is_unknown:
             name = parser.prog.removeprefix("kvnode ")
             dashed = "; put -- before an argument that starts with a dash" if takes_words else ""
-            raise UsageError(f"unknown option {flag} for {name}{_suggestion(flag, known)}{dashed}")
+            suggestion = _suggestion(flag, known)
+            raise UsageError(f"unknown option {option_name(word)} for {name}{suggestion}{dashed}")
+
+
+def option_name(word: str) -> str:
+    """Return an option without its value. Other programs take a password as -pVALUE or -aVALUE."""
+    return word[:2] if word.startswith(("-p", "-a")) else word.partition("=")[0]
 
 
 def _suggestion(flag: str, known: Sequence[str]) -> str:

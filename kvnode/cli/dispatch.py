@@ -12,7 +12,7 @@ import sys
 
 from kvnode import __version__
 from kvnode.cli import interrupts
-from kvnode.cli.arguments import Command, parse
+from kvnode.cli.arguments import Command, option_name, parse
 from kvnode.cli.commands import ALIASES, COMMANDS, GROUPS, HINTS
 from kvnode.cli.errors import WRONG_USAGE, UsageError, nearest
 from kvnode.cli.selection import select_cluster
@@ -94,7 +94,8 @@ def _command(name: str) -> Command:
     if name.startswith("-"):
         suggestion = nearest(name, ("--version", "--help"))
         raise UsageError(
-            f"unknown option {name}{suggestion}; options go after the command (see `kvnode --help`)"
+            f"unknown option {option_name(name)}{suggestion}; options go after the command "
+            "(see `kvnode --help`)"
         )
     raise UsageError(f"unknown command {name!r}{nearest(name, COMMANDS)} (see `kvnode --help`)")
 

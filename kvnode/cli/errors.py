@@ -10,10 +10,11 @@ from __future__ import annotations
 import difflib
 import os
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from kvnode.cli.interrupts import INTERRUPTED as INTERRUPTED
 from kvproto.formats.reasons import ErrorWithReason, Reason
+from kvproto.text.passwords import hide_passwords
 
 FAILED = 1
 WRONG_USAGE = 2
@@ -66,18 +67,17 @@ def describe_error(error: BaseException) -> tuple[str, int]:
     return f"internal error ({kind}: {error}); set KVNODE_DEBUG=1 for a traceback", FAILED
 
 
-def print_error(error: BaseException, words: Iterable[str] = ()) -> int:
+def print_error(error: BaseException, words: Sequence[str] = ()) -> int:
     """Print `error` as one line on stderr; return the exit status.
 
-    The error may quote a misplaced URL from the command line `words`, whose login is then hidden.
+    The error may quote a misplaced word of the command line `words`, whose password is then hidden.
     """
     if os.environ.get("KVNODE_DEBUG"):
-        sys.excepthook(type(error), error, error.__traceback__)
+        import traceback  # noqa: PLC0415 (slow import)
+
+        sys.stderr.write(hide_passwords("".join(traceback.format_exception(error)), words))
     message, status = describe_error(error)
-    for word in words:
-        if ":" in (login := word.partition("://")[2].rpartition("@")[0]):
-            message = message.replace(f"{login}@", "***@").replace(f"{repr(login)[1:-1]}@", "***@")
-    print("kvnode:", " ".join(message.split()), file=sys.stderr)
+    print("kvnode:", " ".join(hide_passwords(message, words).split()), file=sys.stderr)
     return status
 
 

@@ -24,7 +24,8 @@ def user(text: str) -> str:
     """Parse a user's name."""
     if not PLAIN_USER.fullmatch(text):
         what = 'a name of letters, digits and "_.@-"'
-        raise argparse.ArgumentTypeError(f"expected {what}, got {text!r}")
+        shown = re.sub("(?s):.+", ":***", text)  # It may be NAME:PASSWORD.
+        raise argparse.ArgumentTypeError(f"expected {what}, got {shown!r}")
     return text
 
 

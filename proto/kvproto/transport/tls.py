@@ -28,6 +28,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final, Generic, NoReturn, Self, TypeVar
 
+from kvproto.text.passwords import hide_passwords
+
 T = TypeVar("T")
 
 AUTHORITY_KEY: Final = "ca.key"
@@ -139,8 +141,8 @@ class TLS:
         """
         self.context: Callable[[], ssl.SSLContext] = Reloadable(self._made, self.files)
         """Returns the SSL context for the next connection."""
-        self._missing = ""
-        """The error text to use if the certificate file selected by `TLS.of` does not exist."""
+        self._name = user or ""
+        """The user whose password or whose certificate from `TLS.of` is presented, if known."""
 
     def __copy__(self) -> Self:
         # A copy shares the context, which keeps the last valid files after a faulty renewal.
@@ -173,9 +175,7 @@ class TLS:
         if password is not None:
             return cls(home / AUTHORITY, user=name, password=password)
         found = cls(*_files(home, name if user else _name_or_secret(home, name)))
-        found._missing = (
-            f"user {name} has neither a certificate nor a password (password=, KVNODE_PASSWORD)"
-        )
+        found._name = name
         return found
 
     def of_node(self, node: str) -> Self:
@@ -192,8 +192,17 @@ class TLS:
         return restricted
 
     def _made(self) -> ssl.SSLContext:
-        if self._missing and self.files[0].exists() and not self.files[1].exists():
-            raise OSError(f"{self._missing}: {self.files[1]} does not exist")
+        if ":" in self._name:  # The other errors would quote the name, and so a password.
+            raise ValueError(
+                "a user name cannot contain a colon: pass a password separately (password=, "
+                "KVNODE_PASSWORD)"
+            )
+        ca, *own = self.files
+        if self._name and own and self.user is None and ca.exists() and not own[0].exists():
+            raise OSError(
+                f"user {self._name} has neither a certificate nor a password (password=, "
+                f"KVNODE_PASSWORD): {own[0]} does not exist"
+            )
         return client_context(self.files)
 
 
@@ -270,13 +279,14 @@ def read_file(file: Path) -> bytes:
         if stat.S_ISREG(file.stat().st_mode):  # Opening a pipe would block.
             return file.read_bytes()
     except OSError as error:
-        raise OSError(f"{file} cannot be read: {error.strerror}") from error
+        name = hide_passwords(str(file), [str(file)])  # The directory may be a misplaced URL.
+        raise OSError(f"{name} cannot be read: {error.strerror}") from None
     raise OSError(f"{file} cannot be read: it is not a regular file")
 
 
 def basic(user: str, password: str) -> str:
     """Return the Authorization header for HTTP Basic authentication."""
-    return "Basic " + b64encode(f"{user}:{password}".encode()).decode()
+    return "Basic " + b64encode(f"{user}:{password}".encode(errors="surrogatepass")).decode()
 
 
 def node_name(node: str) -> str:

@@ -103,3 +103,39 @@ def test_no_error_shows_the_password(run, command, password, monkeypatch):
     monkeypatch.setenv("KVNODE_URL", url := f"kvnode://shop:{password}@127.0.0.1:1")
     status, out, error = run(*command.format(url).split())
     assert status == 2 and "QZ" not in out + error
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "get k shop:QZ@127.0.0.1:1",
+        "get k redis://127.0.0.1:1?password=QZ",
+        "get k redis://QZ@127.0.0.1",
+        "get k redis:/shop:QZ@127.0.0.1",
+        "get k kvnode://shop:QZ'\"\\QZ@127.0.0.1",
+        "get k KVNODE_PASSWORD=QZ",
+        "get k -pQZ",
+        "get k --data kvnode://shop:QZ//QZ@127.0.0.1:1",
+        "set k kvnode://shop:QZ'QZ@127.0.0.1:1",
+        "-aQZ get k",
+        "--pass=QZ get k",
+        "REDISCLI_AUTH=QZ import",
+        "user add ada QZ",
+        "user add ada:QZ",
+        "user add ada --password QZ",
+        "user add ada --password --QZ",
+        "user alter ada --password=QZ",
+        "certs --node kvnode://shop:QZ=QZ@127.0.0.1:1",
+        "plan kvnode://shop:QZ@127.0.0.1:1 --seeds 127.0.0.1:1",
+    ],
+)
+def test_no_error_repeats_a_misplaced_password(run, command):
+    status, out, error = run(*command.split())
+    assert status != 0
+    assert "QZ" not in (out + error).upper()
+
+
+def test_a_traceback_hides_a_password_but_not_a_key_that_resembles_one(run, monkeypatch):
+    monkeypatch.setenv("KVNODE_DEBUG", "1")
+    assert "QZ" not in run("status", "kvnode://shop:QZ@127.0.0.1:1")[2]
+    assert "user:ada@example.org" in run("status", "user:ada@example.org")[2]

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 import socket
+import traceback
 from argparse import Namespace
 from pathlib import Path
 
 import pytest
 
+import kvclient
 from kvnode.cli.access.credentials import in_environment
 from kvnode.cli.main import main
 from kvproto.transport.tls import usual
@@ -61,3 +63,18 @@ def test_a_command_names_a_missing_certificate_or_password(command, tmp_path, ca
         status = main([*command.split(), "--seeds", seeds, "--certs", str(tmp_path), "--user", "x"])
     assert status != 0
     assert capsys.readouterr().err.startswith("kvnode: user x has neither a certificate nor a pass")
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"user": "shop:QZ"},
+        {"user": "shop:QZ", "password": "other"},
+        {"tls": "kvnode://shop:QZ@127.0.0.1:1"},
+    ],
+)
+def test_the_client_does_not_repeat_a_misplaced_password(options, tmp_path):
+    Authority(tmp_path)
+    with pytest.raises(kvclient.InvalidRequest) as refused:
+        kvclient.Client("127.0.0.1:1", lazy=True, **{"tls": tmp_path} | options)
+    assert "QZ" not in "".join(traceback.format_exception(refused.value))
