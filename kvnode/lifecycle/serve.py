@@ -22,6 +22,8 @@ import logging
 import os
 import resource
 import secrets
+import shlex
+import stat
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -44,6 +46,7 @@ from kvnode.runtime.settings.toml import ConfigError, ServeError, address_fault,
 from kvnode.runtime.sockets import wait_for_own_name
 from kvnode.storage.data_directory import DataDirectory, DataDirectoryError
 from kvnode.storage.port import StorageDamaged, StorageError, StorageFenced
+from kvproto.text.passwords import hide_passwords
 
 log = logging.getLogger(__name__)
 
@@ -118,7 +121,7 @@ def _run(options: ServeOptions) -> int:
         file = begin_logging(data, bytes_max=config.limits.log_bytes)
         shape_output(options.log)
         SIGNALS.reopen = file.reopenIfNeeded
-        _warn(options, config, listen)
+        _warn(options, config, listen, data)
         wait_for_own_name(listen)
         return _serve(options, config, cluster_key, folder, listen, gate, text)
     finally:
@@ -269,7 +272,7 @@ def _end(status: int, why: str = "") -> int:
     """
     logging.shutdown()
     if why:
-        sys.stderr.write(f"kvnode serve: {why}\n")
+        sys.stderr.write(f"kvnode serve: {hide_passwords(why, sys.argv)}\n")
     return status
 
 
@@ -335,7 +338,7 @@ def _folder_of(options: ServeOptions, config: ClusterConfig) -> Path:
     return options.config.parent / own if own else options.home / options.node
 
 
-def _warn(options: ServeOptions, config: ClusterConfig, listen: str) -> None:
+def _warn(options: ServeOptions, config: ClusterConfig, listen: str, data: Path) -> None:
     for warning in config.warnings:
         log.warning("config %s", warning)
     for peer in {*dict(options.peers)} - {node.id for node in config.nodes}:
@@ -343,6 +346,13 @@ def _warn(options: ServeOptions, config: ClusterConfig, listen: str) -> None:
     if config.certs is None and not is_loopback(listen.rpartition(":")[0]):
         text = "is open (--insecure): anyone who can reach it may read, write and delete all data"
         log.warning("insecure %s %s", listen, text)
+    # Access for the group can be deliberate: Kubernetes grants it to a pod's `fsGroup`.
+    if data.stat().st_mode & stat.S_IRWXO:
+        log.warning(
+            "data_directory_open note=other users of this machine may be able to read the stored "
+            "values and password hashes: run `chmod o= %s`",
+            shlex.quote(str(data)),
+        )
 
 
 def _sync_journal() -> Path | None:

@@ -14,6 +14,8 @@ and RocksDB would delete the newer tables as unused.
 
 Invariants:
 - At most one process uses a directory, and it permanently belongs to one node of one cluster.
+- A new directory is accessible only to its owner, which protects every file in it. The mode of an
+  existing one is never changed.
 - An unusable directory is rejected with a one-line message before anything in it is changed.
 - The files above are written atomically, even across a power failure.
 - A mismatch with the seal is reported until `break_seal`. A start itself never causes one.
@@ -31,7 +33,7 @@ import os
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from kvnode.storage.durable import make_folder, remove_file, write_file
+from kvnode.storage.durable import PRIVATE_FOLDER, make_folder, remove_file, write_file
 
 FORMAT_VERSION = 1
 """The data directory's format version, raised whenever an older kvnode could misread the files."""
@@ -98,9 +100,7 @@ class DataDirectory:
             _check_owner(path, known, wanted)
             lock = _acquire(path)
         except OSError as error:
-            raise DataDirectoryError(
-                f"cannot use data directory {path}: {error.strerror}"
-            ) from error
+            raise _failure("use", path, error) from error
         try:
             # Check again under the lock, because two processes may both have found it empty.
             known = _read_identity(path)
@@ -108,9 +108,7 @@ class DataDirectory:
             return cls(path, known or _create(path, wanted), lock)
         except OSError as error:
             os.close(lock)
-            raise DataDirectoryError(
-                f"cannot write to data directory {path}: {error.strerror}"
-            ) from error
+            raise _failure("write to", path, error) from error
         except DataDirectoryError:
             os.close(lock)
             raise
@@ -236,7 +234,7 @@ def read_identity(path: Path) -> DirectoryIdentity:
     try:
         known = _read_identity(path)
     except OSError as error:
-        raise DataDirectoryError(f"cannot read data directory {path}: {error.strerror}") from error
+        raise _failure("read", path, error) from error
     if known is None:
         raise DataDirectoryError(f"{path} is not a data directory: it has no {_IDENTITY}")
     return known
@@ -260,10 +258,15 @@ def is_in_use(path: Path) -> bool | None:
     return False
 
 
+def _failure(action: str, path: Path, error: OSError) -> DataDirectoryError:
+    file = "" if error.filename in (None, str(path)) else f"{error.filename}: "
+    return DataDirectoryError(f"cannot {action} data directory {path}: {file}{error.strerror}")
+
+
 def _ensure_folder(path: Path) -> None:
     if path.exists() and not path.is_dir():
         raise DataDirectoryError(f"data directory {path} is a file, not a directory")
-    make_folder(path)
+    make_folder(path, mode=PRIVATE_FOLDER)
 
 
 def _read_identity(path: Path) -> DirectoryIdentity | None:
@@ -345,5 +348,7 @@ def _fingerprint(file: Path) -> str:
             return str(length)
         with file.open("rb") as content:
             return f"{length} {hashlib.file_digest(content, 'sha256').hexdigest()}"
+    except PermissionError:  # A wrong owner or mode is not damage.
+        raise
     except OSError:
         return _UNREADABLE

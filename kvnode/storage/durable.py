@@ -27,6 +27,9 @@ from typing import BinaryIO
 
 AnyPath = str | bytes | Path
 
+PRIVATE_FILE, PRIVATE_FOLDER = 0o600, 0o700
+"""The modes of new files and directories that hold stored values or secrets."""
+
 FULL_SYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
 """The fcntl command for a real sync on macOS. Other systems neither have nor need it."""
 _UNKNOWN = {errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL}

@@ -86,3 +86,11 @@ def test_the_image_is_built_with_a_compiler_and_requires_the_extension():
     (packages,) = re.findall(r"apt-get install (.+)", before_pip)
     assert {"gcc", "libc6-dev"} <= set(packages.split())
     assert "\nENV KVNODE_REQUIRE_EXTENSION=1\n" in before_pip
+
+
+def test_the_unit_the_image_and_the_manual_create_private_data_directories():
+    assert re.findall(r"^StateDirectoryMode=(.*)", UNIT, re.MULTILINE) == ["0700"]
+    pages = "".join(page.read_text() for page in DEPLOY.parent.glob("operate/*.md"))
+    commands = re.findall(r"(?:install -|mkdir ).*/var/lib/kvnode.*", IMAGE + pages)
+    assert commands
+    assert [each for each in commands if not re.search(r"(-m|--mode) 700 ", each)] == []

@@ -145,7 +145,7 @@ def make_folder(
         for number, port in enumerate(ports, 1)
     }
     for node in nodes.values():
-        node.folder.mkdir(parents=True)
+        node.folder.mkdir(0o700, parents=True)
         node.faults.mkdir(parents=True)
     everyone = [*nodes.values()]
     members = everyone[: len(everyone) - newcomers]

@@ -168,7 +168,7 @@ class NodeProcess:
             raise KitError(f"{self.files.id} is already running")
         self._earlier_crashes = self.unreported_crashes()
         self.is_paused = self._is_exit_expected = self._is_exit_reported = False
-        self.files.folder.mkdir(parents=True, exist_ok=True)
+        self.files.folder.mkdir(0o700, parents=True, exist_ok=True)
         with deferred():
             self._child = spawn_node(self._command, self._environment, self.files.complaints)
         return self._child.pid

@@ -32,7 +32,15 @@ from typing import Any
 
 from kvnode.cli.backup.segments import SEGMENT_MOST
 from kvnode.cli.errors import CommandError
-from kvnode.storage.durable import make_folder, remove_file, sync_folder, sync_open, write_file
+from kvnode.storage.durable import (
+    PRIVATE_FILE,
+    PRIVATE_FOLDER,
+    make_folder,
+    remove_file,
+    sync_folder,
+    sync_open,
+    write_file,
+)
 
 FORMAT = 1
 TYPED_FORMAT = 2
@@ -53,7 +61,6 @@ _BYTES_MAX = 4 * SEGMENT_MOST
 """The maximum size in bytes to which a data file is decompressed. No valid one is larger."""
 _DRAFT = re.compile(r"\..*\.tmp")
 """Matches the names of temporary files that a killed backup can leave behind."""
-_FILE_MODE, _FOLDER_MODE = 0o600, 0o700
 _VOLUME_ENTRIES = frozenset({
     "lost+found", ".snapshot", ".zfs", ".fseventsd", ".Spotlight-V100", ".Trashes", ".DS_Store",
     "System Volume Information",
@@ -134,11 +141,11 @@ class BackupFolder:
                 f"that holds backups (found: {others[0]})"
             )
         for folder in (self.path, self._snapshots, self._data):
-            make_folder(folder, mode=_FOLDER_MODE)
+            make_folder(folder, mode=PRIVATE_FOLDER)
         for folder in (self._snapshots, self._data):  # Version 0.2.0 made them world-readable.
             with suppress(OSError):  # Some file systems have no modes.
                 folder.chmod(stat.S_IMODE(folder.stat().st_mode) & ~stat.S_IRWXO)
-        lock = os.open(self.path / "lock", os.O_WRONLY | os.O_CREAT, _FILE_MODE)
+        lock = os.open(self.path / "lock", os.O_WRONLY | os.O_CREAT, PRIVATE_FILE)
         try:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -181,8 +188,8 @@ class BackupFolder:
         try:
             self.read(name)
         except (DamagedBackup, OSError):
-            make_folder(place.parent, mode=_FOLDER_MODE)
-            write_file(place, zlib.compress(data, 1), mode=_FILE_MODE)
+            make_folder(place.parent, mode=PRIVATE_FOLDER)
+            write_file(place, zlib.compress(data, 1), mode=PRIVATE_FILE)
             return name, True
         # Sync the reused file, which may not be durable yet: the backup that wrote it may have been
         # killed before syncing, or was made by version 0.2.0.
@@ -234,7 +241,7 @@ class BackupFolder:
         form = TYPED_FORMAT if has_typed_keys else FORMAT
         fields = asdict(snapshot)
         if fields.pop("may_lack_writes"):
-            write_file(self._stale_file(snapshot.name), "", mode=_FILE_MODE)
+            write_file(self._stale_file(snapshot.name), "", mode=PRIVATE_FILE)
         else:
             remove_file(self._stale_file(snapshot.name))
         for space in fields["keyspaces"]:
@@ -336,7 +343,7 @@ def segments_of(snapshot: Snapshot) -> Iterator[str]:
 def _write_document(place: Path, fields: dict[str, Any], form: int = FORMAT) -> None:
     """Write JSON, followed by a line with its checksum."""
     text = json.dumps({"format": form, **fields}, indent=1)
-    write_file(place, f"{text}\n{_sum(text)}\n", mode=_FILE_MODE)
+    write_file(place, f"{text}\n{_sum(text)}\n", mode=PRIVATE_FILE)
 
 
 def _read_document(place: Path) -> dict[str, Any]:

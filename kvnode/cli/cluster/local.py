@@ -52,7 +52,7 @@ from kvnode.core.settings import Limits
 from kvnode.lifecycle import routes
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import ClusterConfig
-from kvnode.storage.durable import make_folder, write_file
+from kvnode.storage.durable import PRIVATE_FOLDER, make_folder, write_file
 from kvproto.process.spawn import spawn_node
 from kvproto.transport.ready_probe import READY_TIMEOUT_S, poll_starting
 from kvproto.transport.tls import AUTHORITY, TLS
@@ -442,7 +442,7 @@ def _reap() -> None:
 
 def _make_folder(path: Path) -> None:
     try:
-        make_folder(path)
+        make_folder(path, mode=PRIVATE_FOLDER)
     except (FileExistsError, NotADirectoryError) as error:
         raise ClusterError(f"{path} is a file, not a directory") from error
     except OSError as error:

@@ -31,6 +31,7 @@ from kvnode.cli.cluster.starting import wait_started, warn_of_ignored_settings
 from kvnode.cli.errors import FAILED, INTERRUPTED, CommandError, UsageError
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import ClusterConfig
+from kvnode.storage.durable import PRIVATE_FOLDER, make_folder
 from kvproto.text.url import VARIABLE, format_url
 from kvproto.transport.tls import AUTHORITY_KEY
 
@@ -185,7 +186,7 @@ def _link_certificates(home: Path, certs: str, data: Path) -> None:
                 f"cannot make {home / name} available as {link}: in cluster.toml, set `certs` to "
                 "an absolute path or to a directory next to that file, and use a new --data"
             )
-        link.parent.mkdir(parents=True, exist_ok=True)
+        make_folder(link.parent, mode=PRIVATE_FOLDER)
         link.unlink(missing_ok=True)  # An earlier attempt may have left a dangling link.
         link.symlink_to(os.path.relpath(original, link.parent))
 

@@ -35,7 +35,7 @@ from kvnode.cli.exports.source import VALUE_MAX
 from kvnode.cli.exports.typed_reads import KeyAndType, listed_keys, member_rows
 from kvnode.cli.progress import progress
 from kvnode.cli.repair.missed_writes import wait_for_replicas
-from kvnode.storage.durable import is_stream, writing
+from kvnode.storage.durable import PRIVATE_FILE, is_stream, writing
 
 _SEPARATORS = {"csv": ",", "tsv": "\t"}
 """The separator of each table format, by file extension."""
@@ -175,7 +175,7 @@ def _written(name: str | None) -> Iterator[BinaryIO]:
     else:
         interrupts.set_outcome(f"nothing was exported, and {name} was not created or changed")
         with ExitStack() as stack:
-            yield stack.enter_context(writing(name))
+            yield stack.enter_context(writing(name, mode=PRIVATE_FILE))
             with interrupts.deferred():
                 stack.close()
                 interrupts.set_outcome(_FINISHED)

@@ -24,10 +24,10 @@ from kvnode.cli.cluster import target
 from kvnode.cli.cluster.generations import GenerationGuard
 from kvnode.cli.data import notes
 from kvnode.cli.data.files import FATAL, GIVE_UP_AFTER, Tally, report
-from kvnode.cli.errors import FAILED, CommandError
+from kvnode.cli.errors import FAILED, CommandError, describe_error
 from kvnode.cli.progress import Progress, progress
 from kvnode.cli.repair.missed_writes import wait_for_replicas
-from kvnode.storage.durable import make_folder, writing
+from kvnode.storage.durable import PRIVATE_FOLDER, make_folder, writing
 
 _FAILED = "failed"
 
@@ -128,7 +128,7 @@ class Saver:
 
     async def run(self, keys: AsyncIterator[bytes], prefix: bytes, *, jobs: int) -> None:
         """Save keys that share a prefix. The rest of each key is its file's relative path."""
-        make_folder(self._root)
+        make_folder(self._root, mode=PRIVATE_FOLDER)
         slots = asyncio.Semaphore(jobs)
         try:
             async with asyncio.TaskGroup() as group:
@@ -153,7 +153,7 @@ class Saver:
         except (kvclient.KVError, InvalidPath) as error:
             self._tally.note(_FAILED, key, str(error))
         except OSError as error:
-            self._tally.note(_FAILED, key, f"cannot be written: {error.strerror}")
+            self._tally.note(_FAILED, key, f"cannot be written: {describe_error(error)[0]}")
         self._shown.file_done()
 
     def _place(self, name: bytes) -> bytes:

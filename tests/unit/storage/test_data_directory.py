@@ -8,6 +8,7 @@ import json
 import os
 import shutil
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -92,7 +93,25 @@ def test_unwritable_directory_is_refused(path: Path, tmp_path: Path) -> None:
     for above in (tmp_path, *tmp_path.parents[:3], path.parent):
         above.chmod(above.stat().st_mode | 0o055)
     text = json.loads(run_child(f"{_CHILDREN}:open_folder_unprivileged", path).stdout)
-    assert text == f"cannot use data directory {path}: Permission denied"
+    assert text == f"cannot use data directory {path}: {path / 'lock'}: Permission denied"
+
+
+def test_a_store_file_that_may_not_be_read_is_named_and_not_taken_for_damage(path, monkeypatch):
+    def denied(file, _):
+        raise PermissionError(13, "Permission denied", file.name)
+
+    with closing(_open(path)) as folder:
+        folder.store_path.mkdir()
+        (folder.store_path / "CURRENT").touch()
+        folder.mark_clean_stop()
+        monkeypatch.setattr("hashlib.file_digest", denied)
+        with pytest.raises(PermissionError, match="CURRENT"):
+            folder.changed_files()
+
+
+def test_a_new_directory_is_accessible_only_to_its_owner(path: Path) -> None:
+    _open(path).close()
+    assert path.stat().st_mode & 0o777 == 0o700
 
 
 def test_a_file_is_refused(path: Path) -> None:
