@@ -79,8 +79,9 @@ def discard(session: Session, _: list[bytes]) -> Reply:
     "WATCH", -2, keys=ALL_KEYS, roles=READS, allowed=Allowed.IN_MULTI,
     availability=Availability.MAJORITY,
     differences="EXEC finds changes by comparing, so it misses a key that was created and "
-    "deleted again. The first WATCH of a large hash, set, list or other typed key covers only the "
-    "first and the last 256 members, and those that the connection then reads.",
+    "deleted again. Without a summary on which the replicas agree, as at a key's first WATCH, it "
+    "covers only the first and the last 256 members of a hash, set, list or other typed key, and "
+    "those that the connection then reads.",
 )  # fmt: skip
 def watch_(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Make the next EXEC fail if one of the keys changes."""
