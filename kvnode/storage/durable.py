@@ -94,8 +94,8 @@ def writing(path: AnyPath, *, mode: int = 0o666, exclusive: bool = False) -> Ite
                 _copy_permissions(existing, descriptor)
             yield file
             file.flush()
-            if not has_name:  # Python follows this link only if it gets a `src_dir_fd`.
-                os.link(f"/proc/self/fd/{descriptor}", draft, src_dir_fd=descriptor)
+            if not has_name:
+                _give_name(descriptor, draft)
             sync_open(descriptor)
         if exclusive:
             _link(draft, target)
@@ -156,9 +156,18 @@ def _naming(path: Path) -> Iterator[None]:
 def _open_draft(draft: Path, mode: int) -> tuple[int, bool]:
     """Create a temporary file; return its descriptor, and whether it has its name already."""
     if _NAMELESS is not None:
-        with suppress(OSError):  # Some file systems, such as NFS, have no files without a name.
+        # Try it with an empty file first: NFS has no such files, and a sandbox may forbid links.
+        with suppress(OSError):
+            with os.fdopen(os.open(draft.parent, os.O_WRONLY | _NAMELESS, mode), "wb") as trial:
+                _give_name(trial.fileno(), draft)
+            draft.unlink()
             return os.open(draft.parent, os.O_WRONLY | _NAMELESS, mode), False
     return os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), True
+
+
+def _give_name(descriptor: int, name: Path) -> None:
+    # Python follows the link in /proc only if it gets a `src_dir_fd`, which is otherwise unused.
+    os.link(f"/proc/self/fd/{descriptor}", name, src_dir_fd=descriptor)
 
 
 def _open_stream(path: Path) -> BinaryIO:

@@ -60,11 +60,12 @@ def test_concurrent_creations_agree_on_one_key(
 ) -> None:
     link = os.link
 
-    def link_late(draft: Path, path: Path) -> None:
-        with monkeypatch.context() as undone:
-            undone.setattr(os, "link", link)
-            create(tmp_path)
-        link(draft, path)
+    def link_late(draft: Path, path: Path, **options: int) -> None:
+        if path.name == FILE:
+            with monkeypatch.context() as undone:
+                undone.setattr(os, "link", link)
+                create(tmp_path)
+        link(draft, path, **options)
 
     monkeypatch.setattr(os, "link", link_late)
     assert create(tmp_path) == load(tmp_path)
@@ -74,7 +75,7 @@ def test_concurrent_creations_agree_on_one_key(
 def test_key_can_be_created_without_hard_links(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(draft: Path, path: Path) -> None:
+    def refuse(draft: Path, path: Path, **_: int) -> None:
         raise PermissionError(errno.EPERM, "Operation not permitted")
 
     monkeypatch.setattr(os, "link", refuse)
