@@ -250,7 +250,7 @@ class BackupWriter:
         self.has_unstable_keys = False
 
     def on_unstable(self, key: bytes) -> None:
-        """Warn of a typed key that could not be read whole, and mark the backup as incomplete."""
+        """Warn of a key that could not be read whole, and mark the backup as incomplete."""
         self.has_unstable_keys = True
         print(
             f"warning: {terminal.brief(key)} was being replaced each time that it was read, "

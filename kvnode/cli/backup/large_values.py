@@ -2,9 +2,10 @@
 
 A large value's chunks ("parts") are spread over the keyspace, and the manifest that refers to them
 is written last. The backup's scan can pass the chunks' positions before they are written, or before
-their TTL is renewed, and still find the new manifest. Such chunks are fetched after the scan. Nodes
-keep them for a day, even if the value has been replaced since. Only a cache removes them at once,
-and the backup then records the value as deleted.
+their TTL is renewed, and still find the new manifest. Such chunks are fetched after the scan.
+
+Nodes may also remove the chunks of a value that is replaced during the backup. The key is then read
+again, so its record is held back until its chunks are saved.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import itertools
 import math
 import sys
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import aclosing
 from typing import Protocol
 
@@ -23,8 +24,19 @@ from kvnode.cli import terminal
 from kvnode.cli.backup.replaced_keys import RecordSource, unmixed_records
 from kvnode.cli.backup.typed_keys import without_deleted_members
 from kvnode.core.constants import WRITE_ID_BYTES
-from kvnode.core.versions.saved import SavedVersion, is_saved_header, packed, saved_versions
-from kvproto.formats.parts import MANIFEST_MARK, BadManifest, Manifest, is_part_key, split
+from kvnode.core.versions.saved import SavedVersion, packed, saved_contents
+from kvproto.formats.parts import (
+    MANIFEST_MARK,
+    BadManifest,
+    Manifest,
+    card_key_of,
+    is_card_key,
+    is_part_key,
+    split,
+)
+from kvproto.formats.reserved import is_lease_key
+
+_ATTEMPTS = 5
 
 
 class Source(RecordSource, Protocol):
@@ -37,45 +49,85 @@ class Source(RecordSource, Protocol):
 async def with_all_parts(
     source: Source, on_unstable: Callable[[bytes], None]
 ) -> AsyncIterator[SavedRecord]:
-    """Yield the records of a keyspace, and then any chunks of large values that the scan missed."""
-    manifests: list[tuple[bytes, SavedVersion, Manifest]] = []
+    """Yield the records of a keyspace. Each manifest comes after all chunks of its value.
+
+    `on_unstable` receives each key that was being replaced during every attempt to read it.
+    """
+    held: list[SavedRecord] = []
     parts: dict[bytes, SavedVersion] = {}
     async with aclosing(without_deleted_members(unmixed_records(source, on_unstable))) as records:
         async for record in records:
-            yield record
-            if record.collection or is_saved_header(record.versions):
-                continue
-            if is_part_key(record.key):
-                for version in saved_versions(record.versions):
+            if not record.collection and is_part_key(record.key):
+                for version in saved_contents(record.versions).versions:
                     parts[record.key] = version._replace(value=b"")
-            elif MANIFEST_MARK in record.versions:
-                manifests += (
-                    (record.key, version, manifest)
-                    for version in saved_versions(record.versions)
-                    if (manifest := manifest_of(version)) is not None
-                )
-    for key, version, manifest in manifests:
-        card = manifest.card(key)
-        for part in itertools.chain(manifest.keys(key), [card]):
-            seen = parts.get(part)
-            if seen is not None and _end_ms(seen) >= _end_ms(version):
+            elif _manifests(record):
+                held.append(record)
                 continue
-            if (value := await source.get(part)) is None:
-                if part == card or _end_ms(version) <= time.time() * 1_000:
+            yield record
+    cards = {name for name, seen in parts.items() if is_card_key(name) and not seen.is_deleted}
+    for record in held:
+        async for each in _completed(source, record, parts, on_unstable):
+            cards.update(manifest.card(each.key) for _, manifest in _manifests(each))
+            yield each
+    for name, seen in parts.items():
+        # The card was removed during the scan, so nodes would never remove a restored chunk.
+        if not (seen.is_deleted or is_lease_key(name) or card_key_of(name) in cards):
+            yield _saved(name, seen, seen.timestamp + 1, None)
+
+
+async def _completed(
+    source: Source,
+    record: SavedRecord,
+    parts: dict[bytes, SavedVersion],
+    on_unstable: Callable[[bytes], None],
+) -> AsyncIterator[SavedRecord]:
+    """Yield the chunks that the scan has missed, and then the record or its successor."""
+    key = record.key
+    for _ in range(_ATTEMPTS):
+        incomplete = []
+        for version, manifest in _manifests(record):
+            card = manifest.card(key)
+            for part in itertools.chain([card], manifest.keys(key)):
+                seen = parts.get(part)
+                if seen is not None and _end_ms(seen) >= _end_ms(version):
+                    continue
+                if (value := await source.get(part)) is not None:
+                    # The timestamp must be above that of any outdated copy in the backup.
+                    timestamp = max(version.timestamp, seen.timestamp + 1 if seen else 0)
+                    yield _saved(part, version, timestamp, value)
+                elif part != card:
+                    incomplete += [version] if _end_ms(version) > time.time() * 1_000 else []
                     break
-                if await source.get(key) != version.value:
-                    yield _saved(key, version, version.timestamp + 1, None)
-                else:
-                    name = terminal.brief(key)
-                    print(
-                        f"chunks of the large value of {name} are missing in the cluster",
-                        file=sys.stderr,
-                    )
-                break
-            # Give the fetched chunk a timestamp above that of any outdated copy already in the
-            # backup.
-            timestamp = max(version.timestamp, seen.timestamp + 1 if seen else 0)
-            yield _saved(part, version, timestamp, value)
+        if incomplete:
+            current = await _current_versions(source, key, incomplete[0])
+            if not {one.value for one in incomplete} <= {one.value for one in current}:
+                if not current:
+                    return
+                record = record._replace(versions=packed(current))
+                continue
+            name = terminal.brief(key)
+            print(
+                f"chunks of the large value of {name} are missing in the cluster", file=sys.stderr
+            )
+        yield record
+        return
+    on_unstable(key)
+
+
+async def _current_versions(
+    source: Source, key: bytes, saved: SavedVersion
+) -> Sequence[SavedVersion]:
+    """Return the versions that a key has now. Nodes before 0.5.0 can only confirm a saved one."""
+    if (record := await source.own_record(key)) is None:
+        return [saved] if await source.get(key) == saved.value else []
+    return saved_contents(record).versions if record else []
+
+
+def _manifests(record: SavedRecord) -> list[tuple[SavedVersion, Manifest]]:
+    if record.collection or MANIFEST_MARK not in record.versions or is_part_key(record.key):
+        return []
+    versions = saved_contents(record.versions).versions
+    return [(each, manifest) for each in versions if (manifest := manifest_of(each))]
 
 
 def _saved(key: bytes, manifest: SavedVersion, timestamp: int, value: bytes | None) -> SavedRecord:

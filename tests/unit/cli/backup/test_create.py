@@ -87,6 +87,9 @@ class Source:
     async def get(self, key):
         return self.values.get(key)
 
+    async def own_record(self, key):
+        return record(key, self.values[key]).versions if key in self.values else b""
+
 
 def record(key, value=b"v", expires_ms=0):
     return SavedRecord(b"", key, packed([SavedVersion(7, bytes(16), expires_ms, False, value)]))
@@ -144,22 +147,37 @@ def test_parts_that_were_written_behind_the_scan_are_fetched(folder, capsys):
 
     space = save(folder, Source(scan, values={missed: b"2", outdated: b"3"}))
 
-    added = list(keys_of(folder.read(*space.segments)))[len(scan) :]
+    *added, last = list(keys_of(folder.read(*space.segments)))[len(scan) - 1 :]
     versions = {key.key: saved_versions(key.versions)[0] for key in added}
     assert {key: (one.value, one.expires_ms) for key, one in versions.items()} == {
         missed: (b"2", 0),
         outdated: (b"3", 0),
     }
     assert versions[outdated].timestamp > 7
+    assert last == scan[-1]
     assert capsys.readouterr().err == ""
 
     save(folder, Source(scan, values={b"film": manifest.encoded()}))
 
     assert "are missing in the cluster" in capsys.readouterr().err
 
-    # A cache has replaced the value and removed its parts, so the backup records a delete.
-    space = save(folder, Source(scan, values={b"film": b"newer"}))
 
-    *_, last = keys_of(folder.read(*space.segments))
-    assert (last.key, saved_versions(last.versions)[0].is_deleted) == (b"film", True)
+@pytest.mark.parametrize("successor", ["large", "small", "absent"])
+def test_a_value_whose_parts_are_removed_during_a_backup_is_saved_as_it_is_now(
+    folder, capsys, successor
+):
+    old, new = (uploads.manifest_of(2 * parts.PART_BYTES, parts.digest()) for _ in range(2))
+    values = {
+        "large": dict.fromkeys(new.keys(b"film"), b"new") | {b"film": new.encoded()},
+        "small": {b"film": b"small"},
+        "absent": {},
+    }[successor]
+    scan = [record(old.part(b"film", 0)), record(b"film", old.encoded())]
+
+    space = save(folder, Source(scan, values=values))
+
+    records = [*keys_of(folder.read(*space.segments))]
+    latest = {each.key: saved_versions(each.versions)[0] for each in records}
+    assert {key: one.value for key, one in latest.items() if not one.is_deleted} == values
+    assert space.keys == (successor != "absent")
     assert capsys.readouterr().err == ""
