@@ -251,7 +251,8 @@ def _read_from_all_replicas(
         yield gets
         if None not in (parts := [value_of(get) for get in gets]):
             return parts
-        yield (now := read.gets([read.key]))
+        # A replica that has missed the replacement still returns the manifest.
+        yield (now := read.gets([read.key], r=read.owners))
         if (current := value_of(now[0])) == stored:
             return parts
     raise _Replaced(current)

@@ -116,6 +116,12 @@ class RawKeyspace:
         await self._connection.finish(operation, None, None, as_stored=True)
         answers.write_of(operation, self._connection.names)
 
+    async def delete(self, key: bytes, /) -> None:
+        """Delete a key, which may be that of a part."""
+        operation = validation.delete(self._name, key, None)
+        await self._connection.finish(operation, None, None, as_stored=True)
+        answers.write_of(operation, self._connection.names)
+
     async def fill(self, commands: Iterable[Iterable[Argument]], /) -> list[Any]:
         """Run commands that fill a key, and return the reply or the KVError of each.
 

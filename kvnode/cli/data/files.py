@@ -7,6 +7,7 @@ values.
 Invariants:
 - A manifest is written only after all of its parts are acknowledged.
 - A file that changes while it is read counts as failed, and is not partly stored.
+- The parts of a file that does not fit into the cluster are deleted again.
 - Every file is counted exactly once.
 - If the cluster becomes unreachable, the command gives up early instead of timing out on every
   file.
@@ -19,7 +20,9 @@ import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Protocol, TypeVar
 
 import kvclient
@@ -33,10 +36,12 @@ from kvnode.cli.progress import Progress, progress
 from kvnode.core.settings import Limits
 from kvnode.runtime.uploads import manifest_of
 from kvproto.formats.parts import PART_BYTES, BadManifest, Card, Manifest, digest, split, whole
+from kvproto.formats.timestamps import CONCURRENCY_WINDOW_MS
 
 SHOWN_MAX = 20
 GIVE_UP_AFTER = 100
 """The command stops after this many consecutive failures."""
+_SLOW_WRITE_S = CONCURRENCY_WINDOW_MS / 1_000
 
 FATAL = (kvclient.UnknownKeyspace, kvclient.Unauthenticated, kvclient.PermissionDenied)
 """Errors that end the command, because every other key would fail in the same way."""
@@ -51,6 +56,9 @@ class Store(Protocol):
 
     async def put(self, key: bytes, value: bytes, /, *, ttl: TTL = None) -> object:
         """Store the value."""
+
+    async def delete(self, key: bytes, /) -> None:
+        """Delete the value."""
 
 
 @dataclass(slots=True)
@@ -307,17 +315,35 @@ class Loader(FileProcessor):
         never expire.
         """
         manifest = await asyncio.to_thread(_compute_manifest, source, self._part_bytes)
+        sent: list[bytes] = []
 
         async def part(offset: int, name: bytes) -> None:
+            sent.append(name)
             await self.in_slot(lambda: self._part(source, offset, name))
 
         # Write the value's ownership record (card) before its chunks, so that nodes can find and
         # clean up the chunks if this write is never completed.
         card = Card(count=manifest.count, key=key).encoded()
         await self.in_slot(lambda: self.store.put(manifest.card(key), card, ttl=math.inf))
-        await self.each_part(manifest, key, part)
-        source.check()
+        try:
+            await self.each_part(manifest, key, part)
+            source.check()
+        except (kvclient.StorageFull, Changed):
+            with suppress(kvclient.KVError):  # Nodes remove the rest, but only after a day.
+                for name in sent:
+                    await self.in_slot(partial(self.store.delete, name))
+            raise
+        began = time.monotonic()
         await self.in_slot(lambda: self.store.put(key, manifest.encoded(), ttl=ttl))
+        # A late retry can bring the manifest back after its first attempt has been overwritten,
+        # and nodes have removed its parts.
+        if time.monotonic() - began > _SLOW_WRITE_S and await self._is_gone(sent[0]):
+            await self.in_parts(key, source, ttl)
+
+    async def _is_gone(self, part: bytes) -> bool:
+        with suppress(kvclient.KVError):  # The user may lack the right to read.
+            return await self.in_slot(lambda: self.store.get(part)) is None
+        return False
 
     async def _part(self, source: Source, offset: int, name: bytes) -> None:
         length = min(self._part_bytes, source.size - offset)

@@ -26,7 +26,7 @@ from kvnode.redis.typed.member_writes import (
 from kvnode.redis.values.access import for_writer
 from kvnode.redis.values.headers import find_keys, header_read
 from kvnode.redis.values.rewrites import write_if
-from kvnode.redis.values.stored import content, store
+from kvnode.redis.values.stored import content, discard, store
 from kvnode.runtime.clients.requests import Write
 from kvproto.formats.conditional import Condition
 from kvproto.formats.expiry import requested_expiry
@@ -79,7 +79,9 @@ def write_copy(session: Session, key: bytes, copy: Copy, *, replaces: bool) -> S
         update = yield from store(session, key, copy.value, requested_expiry(copy.expires_ms))
         if not replaces:
             creation = write_if(session, key, Condition.ABSENT, update)
-            return (yield from for_writer(session, [key], creation))
+            if not (is_created := (yield from for_writer(session, [key], creation))):
+                yield from discard(session, key, update.stored)
+            return is_created
         yield from execute(update.as_write(session.keyspace, key))
         return True
     if not replaces and (yield from find_keys(session, [key])):

@@ -34,6 +34,7 @@ from kvnode.redis.values.stored import (
     Update,
     content,
     decode,
+    discard,
     length_of,
     read_range,
     reserved,
@@ -323,7 +324,10 @@ def _set_conditionally(
     if options.returns_old:
         return (yield from _exchange(session, key, options.condition, update))
     write = write_if(session, key, options.condition, update)
-    return OK if (yield from for_writer(session, [key], write)) else None
+    if (yield from for_writer(session, [key], write)):
+        return OK
+    yield from discard(session, key, update.stored)
+    return None
 
 
 def _parse_options(arguments: list[bytes], *, is_set: bool) -> _Options:
@@ -399,7 +403,8 @@ def _exchange(session: Session, key: bytes, condition: Condition, update: Update
         old = yield from content(session, key, stored)
         return update if holds(condition, stored) else None
 
-    yield from rewrite(session, Target(key), plan)
+    if not (yield from rewrite(session, Target(key), plan)):
+        yield from discard(session, key, update.stored)
     return old
 
 

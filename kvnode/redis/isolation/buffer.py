@@ -28,7 +28,7 @@ from kvnode.redis.execution.table import Command
 from kvnode.redis.procedures.steps import AsNode, Step, Steps, Traced
 from kvnode.redis.state.session import Session
 from kvnode.redis.values.rewrites import Target, holds, read_latest, rewrite_record
-from kvnode.redis.values.stored import Update
+from kvnode.redis.values.stored import Update, discard
 from kvnode.runtime.clients.requests import (
     ConditionalCall,
     Decision,
@@ -40,7 +40,7 @@ from kvnode.runtime.clients.requests import (
 )
 from kvproto.formats.conditional import Action, Condition, Verdict
 from kvproto.formats.expiry import requested_expiry, stored_expiry
-from kvproto.formats.reserved import HIDDEN_KEY_MARK
+from kvproto.formats.reserved import HIDDEN_KEY_MARK, MANIFEST_MARK
 
 T = TypeVar("T")
 
@@ -74,9 +74,10 @@ def run_atomically(
         CommandError: `run` raised it, the commit failed, or its outcome is unknown.
     """
     inner = replace(session, may_block=False, watch=None)
+    manifests: list[bytes] = []
 
     def attempt(seen: Decision | None) -> Steps[tuple[_Buffer, T]]:
-        inner.uncommitted_events, buffer = [], _Buffer(session, key, seen)
+        inner.uncommitted_events, buffer = [], _Buffer(session, key, seen, manifests)
         return buffer, (yield from buffer.around(run(inner, buffer.load)))
 
     buffer, result = yield from attempt(None)
@@ -89,6 +90,10 @@ def run_atomically(
 
     if buffer.seen is not None:
         yield from rewrite_record(session, Target(key), plan, seen=buffer.seen)
+        committed = buffer.update() or Update(None)
+        for stored in manifests:
+            if stored != committed.stored:
+                yield from discard(session, key, stored)
     if inner.uncommitted_events:
         yield from publish_events(session, inner.uncommitted_events)
     return result
@@ -97,8 +102,11 @@ def run_atomically(
 class _Buffer:
     """The state of a key as a run sees it. The key does not expire during the run."""
 
-    def __init__(self, session: Session, key: bytes, seen: Decision | None) -> None:
-        self._session, self._key = session, key
+    def __init__(
+        self, session: Session, key: bytes, seen: Decision | None, manifests: list[bytes]
+    ) -> None:
+        """`manifests` receives those of the large values that the run writes to the buffer."""
+        self._session, self._key, self._manifests = session, key, manifests
         self.seen: Decision | None = None
         """The read with which the buffer was filled. Until then, all requests go to the store."""
         self._generation = 0
@@ -167,8 +175,11 @@ class _Buffer:
             raise NeedsLocks
         if isinstance(request, Read):
             return GetResult(0, self._value, b"", self._version, 0, None, self._expires_ms)
-        self._generation = request.generation or self._generation
-        return self._write(request) if isinstance(request, Write) else self._decide(request)
+        self._generation, before = request.generation or self._generation, self._value
+        response = self._write(request) if isinstance(request, Write) else self._decide(request)
+        if self._value and self._value != before and self._value.startswith(MANIFEST_MARK):
+            self._manifests.append(self._value)
+        return response
 
     def _write(self, write: Write) -> Response:
         operation, number = write.operation, b""

@@ -6,15 +6,15 @@ other's values. Most strings are stored as they are.
 Invariants:
 - A client gets the content of a large value or an error, and never its manifest.
 - A string that begins with the reserved mark is escaped, so it cannot be taken for a manifest.
-- A large value's card and parts are written before its manifest. If the command fails in between,
-  the orphan collector removes them.
+- A large value's card and parts are written before its manifest. A command that knows that it will
+  not store the manifest deletes them. Otherwise the orphan collector does.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import NamedTuple
 
@@ -23,7 +23,15 @@ from kvnode.core.ring.scopes import reads_see_all_writes
 from kvnode.core.ring.topology import Consistency
 from kvnode.core.typed_keys import type_in
 from kvnode.core.writes.put import Delete, Put
-from kvnode.redis.procedures.steps import Steps, error_of, execute, read_all, wait
+from kvnode.redis.procedures.steps import (
+    Steps,
+    as_node,
+    error_of,
+    execute,
+    read_all,
+    wait,
+    write_all,
+)
 from kvnode.redis.protocol.replies import CommandError, WrongType
 from kvnode.redis.state.session import Host, Session
 from kvnode.runtime.clients.requests import Read, Write
@@ -87,9 +95,26 @@ def store(
         yield from _write_parts(session, [(manifest.card(key), card)])
         pieces = (value[at : at + part_bytes] for at in range(0, len(value), part_bytes))
         parts = zip(manifest.keys(key), pieces, strict=True)
-        while window := list(islice(parts, _WINDOW)):
-            yield from _write_parts(session, window)
+        try:
+            while window := list(islice(parts, _WINDOW)):
+                yield from _write_parts(session, window)
+        except CommandError as error:
+            if error.code == "OOM":  # After any other failure, the deletes would fail too.
+                yield from discard(session, key, manifest.encoded())
+            raise
     return Update(manifest.encoded(), expires_ms, keeps_ttl, generation)
+
+
+def discard(session: Session, key: bytes, stored: bytes | None) -> Steps[None]:
+    """Delete the parts that `store` has written for bytes that the key has never held.
+
+    A failure leaves the remaining parts to the orphan collector.
+    """
+    if stored is None or not isinstance(manifest := split(stored), Manifest):
+        return
+    with suppress(CommandError):
+        for names in (manifest.keys(key), [manifest.card(key)]):
+            yield from as_node(write_all([Write(session.keyspace, x, Delete()) for x in names]))
 
 
 def content(session: Session, key: bytes, stored: bytes | None) -> Steps[bytes | None]:
@@ -210,7 +235,10 @@ def _read_parts(
         found = yield from read_all([Read(keyspace, name, r=settings.n) for name in names])
     if not _any_missing(found):
         return [each.value for each in found]
-    if (yield from execute(Read(keyspace, key))).value != manifest.encoded():
+    current = Read(keyspace, key)
+    if settings and not topology.is_multi_region and not reads_see_all_writes(topology, settings):
+        current = current._replace(r=settings.n)  # A replica may have missed the replacement.
+    if (yield from execute(current)).value != manifest.encoded():
         raise CommandError("the value was replaced while it was being read", "TRYAGAIN")
     raise _corrupt("one of its parts is missing")
 

@@ -31,6 +31,9 @@ class Memory:
         self.values.pop(key, None)
         self.values[key] = value
 
+    async def delete(self, key: bytes, /) -> None:
+        self.values.pop(key, None)
+
     async def _turn(self, key: bytes) -> None:
         self.calls += 1
         self.in_flight += 1

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from kvnode.core.messages.scans import ScanDetail
 from kvnode.core.writes.put import Delete, Put
 from kvnode.redis.values import stored as stored_values
-from kvnode.runtime.clients.requests import Read, Write
-from kvproto.formats.parts import MARK, PART_BYTES, Manifest, card_of, split, whole
+from kvnode.runtime.clients.requests import Read, ScanRequest, Write
+from kvproto.formats.parts import MARK, PART_BYTES, Manifest, card_of, is_part_key, split, whole
 
 LIMIT = 100
 LARGE = bytes(range(251)) * 5
@@ -126,3 +127,28 @@ async def test_the_reply_of_mget_is_limited(site):
     redis = site.connect()
     await redis("SETRANGE", "k", 900_000, "x")
     assert "read fewer keys" in (await redis("MGET k k k k k")).text
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        [("SET", "k", LARGE, "NX")],
+        [("SET", "k", LARGE, "NX", "GET")],
+        [("SET", "absent", LARGE, "XX")],
+        ["COPY other k"],
+        ["WATCH k", "MULTI", "APPEND k a", "APPEND k b", "APPEND k c", "EXEC"],
+    ],
+)
+@pytest.mark.site(value_bytes=LIMIT)
+async def test_a_command_leaves_no_parts_of_a_value_that_it_has_not_stored(site, commands):
+    async def hidden_keys():
+        rows = (await site.execute(ScanRequest("default", ScanDetail.RECORDS))).keys
+        return {key for key in rows if is_part_key(key) and await stored(site, key) is not None}
+
+    redis = site.connect()
+    await redis.pipeline(("SET", "k", LARGE), ("SET", "other", LARGE))
+    before = await hidden_keys()
+    await redis.pipeline(*commands)
+    manifest = split(await stored(site, b"k"))
+    assert await hidden_keys() == before | {*manifest.keys(b"k"), manifest.card(b"k")}
+    assert (await redis("GET k")).startswith(LARGE)

@@ -66,6 +66,30 @@ def test_a_manifest_is_written_after_all_its_parts(folder: Path) -> None:
     assert card == parts.Card(count=3, key=b"sub/big")
 
 
+def test_the_parts_of_a_file_that_does_not_fit_are_deleted_again(folder: Path) -> None:
+    store = Memory()
+    store.failing, store.error = {(2).to_bytes(4)}, kvclient.StorageFull("no space")
+    assert worked(Loader, folder, store, jobs=1).count("failed") == 1
+    assert [
+        key for key in store.values if parts.is_part_key(key) and not parts.is_card_key(key)
+    ] == []
+
+
+def test_a_file_is_stored_again_if_its_parts_went_during_a_slow_write_of_its_manifest(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Forgetful(Memory):
+        async def put(self, key, value, /, *, ttl=None):
+            if key == b"sub/big" and key not in self.values:
+                self.values = {k: v for k, v in self.values.items() if not parts.is_part_key(k)}
+            await super().put(key, value, ttl=ttl)
+
+    monkeypatch.setattr("kvnode.cli.data.files._SLOW_WRITE_S", -1)
+    store = Forgetful()
+    worked(Loader, folder, store)
+    assert worked(Verifier, folder, store).problems == {}
+
+
 def test_no_manifest_is_written_when_a_part_failed(folder: Path) -> None:
     store = Memory()
     store.failing = {(1).to_bytes(4)}
