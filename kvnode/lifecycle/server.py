@@ -644,7 +644,7 @@ class Server:
             "counter",
             "leftovers_removed",
             ("Parts of large values that were removed because no value refers to them."),
-            self._orphans.removed,
+            self._orphans.removed + self.node.background.part_remover.removed,
         )
         yield (
             "counter",

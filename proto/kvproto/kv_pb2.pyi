@@ -3952,6 +3952,7 @@ class Compaction(_message.Message):
     TOTAL_BYTES_FIELD_NUMBER: _builtins.int
     STORE_BYTES_FIELD_NUMBER: _builtins.int
     WHY_FIELD_NUMBER: _builtins.int
+    KEPT_BYTES_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     state: _builtins.str
     """none | running | done | failed | in_memory (the node has no store on disk)"""
@@ -3963,6 +3964,8 @@ class Compaction(_message.Message):
     """As `bytes` in Status."""
     why: _builtins.str
     """Why the compaction failed."""
+    kept_bytes: _builtins.int
+    """The size of the replaced large values whose parts could not be removed yet."""
     def __init__(
         self,
         *,
@@ -3972,10 +3975,11 @@ class Compaction(_message.Message):
         total_bytes: _builtins.int = ...,
         store_bytes: _builtins.int = ...,
         why: _builtins.str = ...,
+        kept_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["done_bytes", b"done_bytes", "node", b"node", "state", b"state", "store_bytes", b"store_bytes", "total_bytes", b"total_bytes", "why", b"why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done_bytes", b"done_bytes", "kept_bytes", b"kept_bytes", "node", b"node", "state", b"state", "store_bytes", b"store_bytes", "total_bytes", b"total_bytes", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

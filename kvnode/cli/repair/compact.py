@@ -83,6 +83,14 @@ def _compact(cluster_id: bytes, member: kv_pb2.Member, *, is_running: bool) -> i
         raise _NotCompacted(state.why or "it restarted during the compaction")
     sizes = f"{terminal.size(before.store_bytes)} to {terminal.size(state.store_bytes)}"
     print(f"{member.id}: from {sizes} in {terminal.seconds(time.monotonic() - began)}", flush=True)
+    if state.kept_bytes:
+        print(
+            f"{member.id}: {terminal.size(state.kept_bytes)} of replaced large values remain, "
+            "because they may still be needed; they are removed once all nodes are up and have "
+            "caught up, and no data is moving or being restored",
+            file=sys.stderr,
+            flush=True,
+        )
     return max(0, before.store_bytes - state.store_bytes)
 
 
@@ -123,6 +131,7 @@ def _progress_display(node: str) -> Iterator[Callable[[kv_pb2.Compaction], None]
         if time.monotonic() >= next_at:
             next_at = time.monotonic() + LINE_EVERY_S
             done = f"{terminal.size(now.done_bytes)} of {terminal.size(now.total_bytes)}"
-            print(f"compacting {node}: rewrote {done}", file=sys.stderr, flush=True)
+            doing = f"rewrote {done}" if now.total_bytes else "removing replaced large values"
+            print(f"compacting {node}: {doing}", file=sys.stderr, flush=True)
 
     yield print_line

@@ -32,6 +32,7 @@ from kvnode.core.jobs.reaping.reaper import Reaper
 from kvnode.core.jobs.rebalance.expulsion import Expeller
 from kvnode.core.jobs.rebalance.rebalancer import DiskUsage, Rebalancer
 from kvnode.core.jobs.recount import MemberCount, Recount
+from kvnode.core.jobs.replaced_parts import PartRemover
 from kvnode.core.jobs.summaries.cache import SummaryCache
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.membership.paxos.proposer import Proposer
@@ -140,6 +141,7 @@ class Background:
         self.rollback_check = RollbackCheck(runner, replica, is_healthy)
         self.member_count = MemberCount(runner, replica.live_bytes)
         self.expeller = Expeller(runner, replica, proposer, self.rebalancer, limits)
+        self.part_remover = PartRemover(runner, replica, fallback, coordinator, latches, limits)
         self.reaper.on_member_reaped = self.record_cleanup.check_typed_key
         self.scrub.on_scrubbed = self._on_scrubbed
         services = [each for each in vars(self).values() if isinstance(each, Service)]

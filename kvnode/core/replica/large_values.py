@@ -2,7 +2,7 @@
 
 The evictor needs them for two reasons. A sample would have to read all parts to find the few
 manifests between them. And the parts of a value that has been deleted, has been replaced or has
-expired are removed within seconds, while other keyspaces keep them for a day.
+expired are removed within seconds, while other keyspaces keep them for minutes.
 """
 
 from __future__ import annotations

@@ -227,6 +227,10 @@ class LiveBytes:
         """Return the count of a key's keyspace, or None if that has no limit."""
         return self.keyspaces.get(key[8 : key.index(0, 8)])
 
+    def is_in_cache(self, key: StorageKey) -> bool:
+        """Return whether a key's keyspace evicts."""
+        return (count := self.of(key)) is not None and count.keyspace.evict is Evict.LRU
+
     def load(self, pairs: Iterable[tuple[bytes, bytes]]) -> None:
         """Take the stored totals as estimates."""
         for key, data in pairs:

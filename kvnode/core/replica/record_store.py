@@ -36,6 +36,7 @@ from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.observers import RecordObserver
 from kvnode.core.replica.paxos_marks import PaxosMarks
 from kvnode.core.replica.proofs import UnprovenPartitions
+from kvnode.core.replica.replaced_values import ReplacedValues, may_hold_manifest
 from kvnode.core.replica.tombstones import ReapedRecord, Tombstones, memory_of, reaped_of
 from kvnode.core.replica.unsynced import UnsyncedKeys
 from kvnode.core.ring.topology import Durability, Topology
@@ -109,6 +110,7 @@ class RecordStore:
         "precomputed",
         "progress_id",
         "proofs",
+        "replaced",
         "request_ids",
         "synced_turn",
         "tombstones",
@@ -136,6 +138,7 @@ class RecordStore:
         self.request_ids = request_ids
         self.journal = journal
         self.live_bytes = LiveBytes()
+        self.replaced = ReplacedValues()
         self.tombstones = Tombstones(topology.partition_bits)
         self.precomputed = Precomputed()
         self.marks = marks or PaxosMarks()
@@ -481,7 +484,7 @@ class RecordStore:
         is_permanent: bool = False,
     ) -> None:
         """Store or remove a fetched key's record, and update the hash trees, the tombstone index,
-        the journal, the live bytes and the index of unresolved conflicts.
+        the journal, the live bytes, the replaced large values and the index of open conflicts.
 
         Args:
             key: The record's storage key.
@@ -502,6 +505,8 @@ class RecordStore:
         batch.changes.append((_RECORDS, key, new))
         if old:
             batch.freed += len(old)
+            if may_hold_manifest(old) and not self.live_bytes.is_in_cache(key):
+                self.replaced.on_commit(key, old, new, self.wall_ms, batch)
         for observer in self.observers:
             if key.find(observer.key_mark) >= 0:
                 observer.on_commit(key, old, new)

@@ -126,6 +126,10 @@ class FeatureLevel(IntEnum):
     """
     FRACTIONS = V0_8
     """Reads counters whose totals have fractions (kvnode.core.versions.types.counter)."""
+    PROMPT_PART_REMOVAL = V0_8
+    """Comes with a `kvnode backup` that does not need the parts of replaced values for a day
+    (kvnode.core.jobs.replaced_parts).
+    """
     KEPT_TTLS = V0_8
     """Applies a request's `keep_ttl` at a key's home (kvnode.redis.state.terms)."""
 

@@ -115,7 +115,7 @@ def node_metrics(
     yield "gauge", "records", "Records stored on this node.", node.replica.trees.census.records
     yield "gauge", "store_bytes", "Bytes of the store, on disk or in memory.", engine.size_bytes()
     text = "Estimated bytes of deleted and overwritten data that a compaction would free."
-    yield "gauge", "store_reclaimable_bytes", text, reclaimable_bytes(engine)
+    yield "gauge", "store_reclaimable_bytes", text, reclaimable_bytes(node, engine)
     yield (
         "gauge",
         "disk_free_bytes",

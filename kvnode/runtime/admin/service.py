@@ -73,7 +73,7 @@ class ClusterService:
             wake=pump.wake,
             why_blocked=lambda: pump.why_blocked,
         )
-        self._compactions = CompactionCalls(engine, node_id=local.id)
+        self._compactions = CompactionCalls(node, engine, node_id=local.id, wake=pump.wake)
         self._changes = ChangeCalls(
             node, why_isolated=lambda: local.installer.why_isolated, wake=pump.wake, gate=gate
         )
@@ -123,7 +123,7 @@ class ClusterService:
             version=kvnode.__version__,
             records=self._node.replica.trees.census.records,
             bytes=self._engine.size_bytes(),
-            reclaimable_bytes=reclaimable_bytes(self._engine),
+            reclaimable_bytes=reclaimable_bytes(self._node, self._engine),
             free_bytes=self._node.rebalancer.disk_usage().free_bytes,
             reserve_bytes=self._engine.reserve_bytes,
             open_conflicts=self._node.replica.conflicts.reported_open,

@@ -6,8 +6,11 @@ they are queued or rejected under overload.
 
 from __future__ import annotations
 
+import os
 from typing import TypeVar
 
+from kvnode.core.base.moment import Moment
+from kvnode.core.constants import WRITE_ID_BYTES
 from kvnode.core.messages.events import Failure, GetResult
 from kvnode.core.ring.topology import Consistency
 from kvnode.core.versions.resolve import Confidence
@@ -64,6 +67,19 @@ class LocalClient:
     async def put(self, keyspace: str, key: bytes, value: bytes) -> None:
         """Set a key's value."""
         await self._execute(Write(keyspace, key, Put(value)), WriteResult)
+
+    async def amend(self, keyspace: str, key: bytes, value: bytes) -> None:
+        """Change the value of a key that exists, with the next timestamp after its own.
+
+        Any concurrent write therefore wins. The change may use the reserve of a full disk.
+        """
+        old = await self._execute(Read(keyspace, key), GetResult)
+        if old.value is not None:
+            write = Write(
+                keyspace, key, Put(value), context=old.context, moment=Moment(is_admitted=True),
+                write_id=os.urandom(WRITE_ID_BYTES), timestamp=old.timestamp + 1,
+            )  # fmt: skip
+            await self._execute(write, WriteResult)
 
     async def delete(self, keyspace: str, key: bytes) -> None:
         """Delete a key."""

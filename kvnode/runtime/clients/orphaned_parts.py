@@ -1,8 +1,8 @@
-"""Removes the parts of large values that no manifest refers to any more.
+"""Removes the parts of abandoned uploads, and any others that no manifest refers to.
 
-A client that overwrites or deletes a key does not know that it held a large value. The parts are
-therefore stored with a *card* (kvproto.formats.parts), a small record that names the value's key.
-Every scrub pass visits each card:
+The parts of a large value are stored with a *card* (kvproto.formats.parts), a small record that
+names the value's key. Those of a replaced value normally go much sooner
+(kvnode.core.jobs.replaced_parts). Every scrub pass visits each card:
 
     the key's manifest refers to the parts   -> nothing happens
     it does not                              -> the card records since when
@@ -13,7 +13,7 @@ when the manifest is touched or the scrub reads it, so that the manifest cannot 
 
 Invariants:
 - Parts are deleted only if all replicas of the value's key answered and none referred to them, at
-  two times `KEEP_MS` apart and at every pass in between.
+  two times `UPLOAD_MS` apart and at every pass in between.
 - One node is responsible for a card, as long as that node is reachable.
 - A manifest written by an older version, which made no cards, is given a card.
 
@@ -27,6 +27,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
+from kvnode.core.jobs.replaced_parts import UPLOAD_MS
 from kvnode.core.keys import (
     StorageKey,
     decode_key,
@@ -55,14 +56,8 @@ from kvproto.formats.parts import (
 
 log = logging.getLogger(__name__)
 
-KEEP_MS = 86_400_000
-"""How long the orphaned parts of a large value are kept, in ms: one day.
-
-This must exceed the time to upload the largest value, whose parts are unreferenced until the upload
-ends.
-"""
 BRIEF_KEEP_MS = 3_600_000
-"""The same in a cache and on a node in memory, where space is scarce: one hour."""
+"""Replaces `UPLOAD_MS` in a cache and on a node in memory, where space is scarce: one hour."""
 _WAITING_MAX = 1_024
 """The most large values that can be queued for an orphan check. Others wait for the next scrub
 pass.
@@ -83,6 +78,9 @@ class PartStore(Protocol):
     async def put(self, keyspace: str, key: bytes, value: bytes) -> None:
         """Set a key."""
 
+    async def amend(self, keyspace: str, key: bytes, value: bytes) -> None:
+        """Change a key's value, but not the time at which it was written."""
+
     async def delete(self, keyspace: str, key: bytes) -> None:
         """Delete a key."""
 
@@ -101,7 +99,7 @@ class _Seen(NamedTuple):
 
 
 class OrphanCollector:
-    """Deletes the parts of large values that were overwritten or deleted.
+    """Deletes the parts of large values that no manifest has referred to for long.
 
     It checks each card (the record that links parts to their value's key) that the node's scrub
     finds.
@@ -199,7 +197,7 @@ class OrphanCollector:
         if len(cards) != 1 or cards[0] is None:
             return
         card, now_ms = cards[0], self._now_ms()
-        keep_ms = BRIEF_KEEP_MS if self._is_space_scarce(seen.keyspace) else KEEP_MS
+        keep_ms = BRIEF_KEEP_MS if self._is_space_scarce(seen.keyspace) else UPLOAD_MS
         if await self._is_referenced(seen, card):
             if card.lost_ms:
                 await self._mark(seen, card, 0)
@@ -218,7 +216,7 @@ class OrphanCollector:
 
     async def _mark(self, seen: _Seen, card: Card, lost_ms: int) -> None:
         marked = Card(count=card.count, key=card.key, lost_ms=lost_ms)
-        await self._store.put(seen.keyspace, seen.key, marked.encoded())
+        await self._store.amend(seen.keyspace, seen.key, marked.encoded())
 
     async def _remove(self, seen: _Seen, card: Card) -> None:
         for part in card.parts(seen.key):

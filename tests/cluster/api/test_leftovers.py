@@ -21,7 +21,7 @@ import sys
 from kvnode.cli.main import main
 from kvnode.core.jobs.integrity import scrub
 from kvnode.runtime.clients import orphaned_parts
-orphaned_parts.KEEP_MS = 1_000
+orphaned_parts.UPLOAD_MS = 1_000
 scrub.FIRST_US = scrub.PASS_US = 300_000
 sys.exit(main(["serve", *sys.argv[1:]]))
 """

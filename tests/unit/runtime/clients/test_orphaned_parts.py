@@ -8,12 +8,13 @@ from typing import Any
 
 import pytest
 
+from kvnode.core.jobs.replaced_parts import UPLOAD_MS
 from kvnode.core.keys import encode_key
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.tasks.failures import JobFailed, JobName
 from kvnode.runtime import uploads
 from kvnode.runtime.clients.local_client import LocalClient, LocalRequestFailed
-from kvnode.runtime.clients.orphaned_parts import KEEP_MS, OrphanCollector
+from kvnode.runtime.clients.orphaned_parts import OrphanCollector
 from kvnode.storage.port import Position
 from kvproto.formats import parts
 from kvproto.formats.parts import Card, Manifest, card_of
@@ -52,6 +53,8 @@ class Memory:
 
     async def put(self, keyspace: str, key: bytes, value: bytes) -> None:
         self.values[key] = (value,)
+
+    amend = put
 
     async def delete(self, keyspace: str, key: bytes) -> None:
         self.values.pop(key, None)
@@ -121,7 +124,7 @@ def test_unreferenced_parts_are_deleted_after_the_grace_period(
     lose(store)
     left = {key: value for key, value in store.values.items() if key in other or key == b"k"}
     store.scrub()
-    store.scrub(KEEP_MS - 1)
+    store.scrub(UPLOAD_MS - 1)
     assert len(store.values) >= len(other) + 5
     store.scrub(1)
     assert store.leftovers.removed == 4
@@ -134,7 +137,7 @@ def test_referenced_parts_are_never_deleted(store: Memory) -> None:
     store.load(b"k", b"0123456789")
     before = dict(store.values)
     for _ in range(3):
-        store.scrub(KEEP_MS)
+        store.scrub(UPLOAD_MS)
     assert store.values == before
 
 
@@ -142,8 +145,8 @@ def test_parts_of_a_sibling_count_as_referenced(store: Memory) -> None:
     store.load(b"k", b"0123456789")
     store.values[b"k"] = (b"rival", *store.values[b"k"])
     before = dict(store.values)
-    store.scrub(KEEP_MS)
-    store.scrub(KEEP_MS)
+    store.scrub(UPLOAD_MS)
+    store.scrub(UPLOAD_MS)
     assert store.values == before
 
 
@@ -156,7 +159,7 @@ def test_no_part_is_deleted_while_a_replica_does_not_respond(store: Memory) -> N
     store.silent = False
     store.scrub()
     store.silent = True
-    store.scrub(KEEP_MS)
+    store.scrub(UPLOAD_MS)
     assert store.leftovers.removed == 0
 
 
@@ -165,10 +168,10 @@ def test_restoring_a_value_resets_the_grace_period(store: Memory) -> None:
     deleted(store)
     store.scrub()
     store.values[b"k"] = (manifest.encoded(),)
-    store.scrub(KEEP_MS)
+    store.scrub(UPLOAD_MS)
     assert lost_since(store, manifest.card(b"k")) == 0
     deleted(store)
-    store.scrub(KEEP_MS)
+    store.scrub(UPLOAD_MS)
     assert store.leftovers.removed == 0
 
 
@@ -187,7 +190,7 @@ def test_node_that_is_not_responsible_deletes_nothing(store: Memory) -> None:
     store.is_mine = False
     before = dict(store.values)
     store.scrub()
-    store.scrub(KEEP_MS)
+    store.scrub(UPLOAD_MS)
     assert store.values == before
 
 
@@ -231,7 +234,7 @@ def test_no_part_is_removed_while_cleanup_is_paused(store):
     before = dict(store.values)
     store.is_paused = True
     store.scrub()
-    store.scrub(KEEP_MS)
+    store.scrub(UPLOAD_MS)
     assert store.values == before
 
 
