@@ -24,7 +24,7 @@ from pathlib import Path
 from threading import Lock, Thread
 
 from kvnode.core.base.batch import Family
-from kvnode.storage import compaction_policy
+from kvnode.storage.compaction_policy import free_bytes, is_compaction_due
 from kvnode.storage.compaction_run import EVERYTHING, CompactionRun
 from kvnode.storage.garbage import Garbage
 from kvnode.storage.layout import CompactableStore, table_total, total
@@ -57,8 +57,8 @@ class CompactionProgress:
 class Compactor:
     """Starts and stops the forced compactions of one store. Any thread may call its methods."""
 
-    def __init__(self, store: CompactableStore, path: Path) -> None:
-        self._store, self._path = store, path
+    def __init__(self, store: CompactableStore, path: Path, *, step_bytes: int) -> None:
+        self._store, self._path, self._step_bytes = store, path, step_bytes
         self.garbage = Garbage(path)
         self.deleted = deque[tuple[Family, bytes, bytes]]()
         """The ranges that were deleted since the last poll. The store appends to this."""
@@ -68,8 +68,6 @@ class Compactor:
         """The deleted ranges that await compaction."""
         self._ranges_waited = 0
         self._has_polled = False
-        self._collected: set[Family] = set()
-        """The column families in which RocksDB's own compactions collect blob files."""
         self._run: CompactionRun | None = None
         self._thread: Thread | None = None
         self._paused_until = 0.0
@@ -89,24 +87,20 @@ class Compactor:
             self._take_deleted()
             if self._run is not None or self._is_closed:
                 return
-            garbage, free = self.garbage, compaction_policy.free_bytes(self._path)
+            garbage = self.garbage
             garbage.measure(self._store)
             self._ranges_waited = self._ranges_waited + 1 if self._ranges else 0
-            is_paused = time.monotonic() < self._paused_until
-            if not is_paused and compaction_policy.is_compaction_due(
+            if time.monotonic() < self._paused_until:
+                return
+            is_due = is_compaction_due(
                 reclaimable=garbage.reclaimable,
-                shrunk=garbage.shrunk,
-                is_shrinking=garbage.is_shrinking or bool(self._ranges),
-                freed_lately=garbage.freed_lately,
+                removed=0 if self._ranges else garbage.removed,
+                is_idle=garbage.is_idle and not self._ranges,
                 size=self._store.size_bytes(),
-                free=free,
-            ):
-                self._start(is_full=True)
-            elif not is_paused and self._ranges_waited >= RANGE_POLLS:
-                self._start(is_full=False)
-            else:
-                for family in self._store.families:
-                    self._collect(family, free)
+                free=free_bytes(self._path),
+            )
+            if is_due or self._ranges_waited >= RANGE_POLLS:
+                self._start(is_full=is_due)
 
     def request(self) -> None:
         """Compact the whole store now, or as soon as the running compaction has ended."""
@@ -149,7 +143,9 @@ class Compactor:
         self._take_deleted()
         if self._is_requested:
             self.garbage.measure(self._store)
-        run = self._run = CompactionRun(self._store, self._path, None if is_full else self._ranges)
+        run = self._run = CompactionRun(
+            self._store, self._path, None if is_full else self._ranges, self._step_bytes
+        )
         ranges, self._ranges, self._ranges_waited = self._ranges, {}, 0
         if self._is_requested:
             self._is_requested, self._requested = False, run
@@ -161,9 +157,6 @@ class Compactor:
         size, known = store.size_bytes(), total(store, _BLOB_GARBAGE)
         why = "an internal error occurred; see the node's log"
         try:
-            while self._collected:  # Polls leave this set alone during a run.
-                family = self._collected.pop()
-                store.set_options(family, {"enable_blob_garbage_collection": "false"})
             run.run()
             why = ""
         except (StorageError, OSError) as error:
@@ -194,23 +187,3 @@ class Compactor:
         self.garbage.measure(self._store)
         if self._is_requested:
             self._start(is_full=True)
-
-    def _collect(self, family: Family, free: int) -> None:
-        """Have RocksDB's own compactions collect blob files while a family has much garbage."""
-        # Blob garbage collection is normally off, because it makes every compaction, however small,
-        # rewrite the oldest blob files.
-        size = self._store.int_property(family, "live-blob-file-size")
-        superseded = self._store.int_property(family, _BLOB_GARBAGE)
-        is_on = family in self._collected
-        if (
-            compaction_policy.is_collecting_due(superseded, size=size, free=free, is_on=is_on)
-            != is_on
-        ):
-            self._collected ^= {family}
-            share = compaction_policy.collected_share(size=size, free=free)
-            options = {
-                "enable_blob_garbage_collection": str(not is_on).lower(),
-                "blob_garbage_collection_age_cutoff": f"{share:.3f}",
-                "blob_garbage_collection_force_threshold": str(compaction_policy.COLLECT_LEAST),
-            }
-            self._store.set_options(family, options)

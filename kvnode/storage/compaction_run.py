@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import NamedTuple, TypeAlias
 
 from kvnode.core.base.batch import Family
-from kvnode.storage.compaction_policy import free_bytes, step_bytes
-from kvnode.storage.layout import BlobFile, CompactableStore, Layout
+from kvnode.storage.compaction_policy import free_bytes
+from kvnode.storage.layout import BlobFile, CompactableStore, Layout, total
 from kvnode.storage.port import BEHIND_ALL, StorageError, StorageFull
 
 Ranges: TypeAlias = Sequence[tuple[bytes, bytes]]
@@ -37,9 +37,17 @@ class CompactionRun:
     """A forced compaction and its progress."""
 
     def __init__(
-        self, store: CompactableStore, path: Path, ranges: Mapping[Family, Ranges] | None
+        self,
+        store: CompactableStore,
+        path: Path,
+        ranges: Mapping[Family, Ranges] | None,
+        step_bytes: int,
     ) -> None:
-        """Prepare to compact the given ranges, or the whole store if `ranges` is None."""
+        """Prepare to compact the given ranges, or the whole store if `ranges` is None.
+
+        `step_bytes` is `Tuning.compaction`.
+        """
+        self._step_bytes = step_bytes
         self._store, self._path, self._ranges = store, path, ranges
         self.is_full = ranges is None
         self.is_stopped = False
@@ -55,13 +63,13 @@ class CompactionRun:
             StorageError: RocksDB failed, or the run was stopped.
         """
         store = self._store
-        self._compact(Family.RECORDS, None, b"")  # This flushes all column families together.
+        self._require_space(0)
+        store.compact(Family.RECORDS, None, b"")  # This flushes all column families together.
         ranges = self._ranges or dict.fromkeys(store.families, (EVERYTHING,))
         steps = [(family, one) for family in ranges for one in self._slices(family, ranges[family])]
         self.total_bytes = sum(one.size for _, one in steps)
         for family, one in steps:
-            self._require_space(one.size)
-            self._compact(family, one.first, one.last)
+            self._compact(family, one)
             self.done_bytes += one.size
         if self.is_full:
             wasteful = {family: _wasteful(Layout(store, family).blob_files()) for family in ranges}
@@ -72,15 +80,14 @@ class CompactionRun:
 
     def _slices(self, family: Family, ranges: Ranges) -> Iterator[_Slice]:
         """Divide the keys where the last level's tables end, and yield the parts in `ranges`."""
-        layout, most = Layout(self._store, family), step_bytes(free_bytes(self._path))
-        tables = [(table.last, table.size) for table in layout.last_tables()]
-        if not tables and not layout.upper_tables():
+        if not self._store.int_property(family, "live-sst-files-size"):
             return
+        tables = [(table.last, table.size) for table in Layout(self._store, family).last_tables()]
         tables[-1:] = [(BEHIND_ALL, tables[-1][1] if tables else 0)]
         first, joined = b"", None
         for last, size in tables:
             is_wanted = any(start <= last and first < end for start, end in ranges)
-            if joined and (not is_wanted or joined.size + size > most):
+            if joined and (not is_wanted or joined.size + size > self._step_bytes):
                 yield joined
                 joined = None
             if is_wanted and first <= last:
@@ -94,20 +101,19 @@ class CompactionRun:
         """Rewrite the oldest blob files of a family, in groups that fit the free space."""
         try:
             while files:
-                free = free_bytes(self._path)
                 tables = self._store.int_property(family, "live-sst-files-size")
-                most = min(free // 2, max(step_bytes(free), _BLOBS_PER_TABLE_BYTE * tables))
+                free = free_bytes(self._path) - min(self._step_bytes, tables)
+                most = min(free // 2, max(self._step_bytes, _BLOBS_PER_TABLE_BYTE * tables))
                 count = 1
                 size = _live(files[:1])
                 while count < len(files) and size + _live([files[count]]) <= most:
                     size += _live([files[count]])
                     count += 1
-                self._require_space(size)
                 slices = [*self._slices(family, (EVERYTHING,))]
                 done = self.done_bytes
                 for at, one in enumerate(slices, 1):
                     self._collect_up_to(family, files[count - 1].number)
-                    self._compact(family, one.first, one.last)
+                    self._compact(family, one, blob_bytes=done + size - self.done_bytes)
                     self.done_bytes = done + size * at // len(slices)
                 files = files[count:]
         finally:
@@ -121,18 +127,23 @@ class CompactionRun:
         options = {
             "enable_blob_garbage_collection": "true",
             "blob_garbage_collection_age_cutoff": f"{min(1, (count + 0.5) / max(1, len(files))):f}",
-            "blob_garbage_collection_force_threshold": "1",  # RocksDB starts none by itself.
         }
         self._store.set_options(family, options)
 
-    def _require_space(self, size: int) -> None:
-        if size > (free := free_bytes(self._path)):
-            raise StorageFull(f"the next step needs {size:,} bytes, but only {free:,} are free")
+    def _compact(self, family: Family, keys: _Slice, *, blob_bytes: int = 0) -> None:
+        store = self._store
+        tables = min(self._step_bytes, store.int_property(family, "live-sst-files-size"))
+        tables = max(tables, Layout(store, family).largest_merge(keys.first, keys.last))
+        self._require_space(tables + blob_bytes)
+        store.compact(family, keys.first, keys.last)
 
-    def _compact(self, family: Family, first: bytes | None, last: bytes) -> None:
+    def _require_space(self, size: int) -> None:
+        """Raise unless a step may write this much and flush. A failed write stops the node."""
         if self.is_stopped:
             raise StorageError("the store is closing")
-        self._store.compact(family, first, last)
+        size += total(self._store, "size-all-mem-tables")
+        if size > (free := free_bytes(self._path)):
+            raise StorageFull(f"the next step needs {size:,} bytes, but only {free:,} are free")
 
 
 def _live(files: Sequence[BlobFile]) -> int:

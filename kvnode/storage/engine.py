@@ -333,10 +333,7 @@ class RocksEngine(RocksReader):
         return reached
 
     def tidy(self) -> None:
-        """Update the free space and, every few seconds, reclaim unused space.
-
-        This occasionally takes about 50 ms.
-        """
+        """Update the free space and, every few seconds, reclaim unused space."""
         with suppress(OSError):
             self._free = _free_bytes(self._path)
         if self._store is None or time.monotonic() - self._tidied_at <= _TIDY_EVERY_S:

@@ -13,16 +13,16 @@ reclaimed, so the file is not synced, and counts that cannot be read start from 
 
 from __future__ import annotations
 
-from collections import deque
 from contextlib import suppress
 from pathlib import Path
+from threading import Lock
 
 from kvnode.storage.compaction_policy import FREES_LEAST
 from kvnode.storage.layout import CompactableStore, Layout, table_total, total
 
 _FILE = "kvnode-garbage"
-IDLE_POLLS = 6
-"""The number of polls over which `Garbage.freed_lately` is summed: half a minute."""
+IDLE_POLLS, _IDLE_BYTES = 6, 16 << 10
+"""A store is idle after this many polls (half a minute) that each found fewer bytes freed."""
 _RATIO_DRIFT = 1 / 8
 """The compression ratio is measured again when the files have grown or shrunk by this share."""
 
@@ -30,42 +30,38 @@ _RATIO_DRIFT = 1 / 8
 class Garbage:
     """The reclaimable bytes of one store. Any thread may `count`, but only one the rest."""
 
-    __slots__ = (
-        "_below_peak", "_file", "_freed", "_freed_measured", "_freed_total", "_lately", "_ratio",
-        "_ratio_at", "_saved", "_shrunk", "is_shrinking", "reclaimable", "shrunk",
-    )  # fmt: skip
-
     def __init__(self, path: Path) -> None:
         self._file = path / _FILE
-        self._freed_total = self._freed_measured = 0
-        """The uncompressed bytes that writes have freed, by now and by the last measurement."""
-        self._freed, self._shrunk = self._saved = _load(self._file)
-        """The uncompressed bytes that may still be stored, and those that nothing has replaced."""
-        self._below_peak = self._shrunk
-        """The current value of `_shrunk`: how far the data is below its largest size."""
+        self._lock = Lock()
+        """Guards the two counts."""
+        self._freed, self._shrunk = self._measured = _load(self._file)
+        """The uncompressed bytes that may still be stored, and how far the data is below its
+        largest size. `_measured` has both as of the last measurement.
+        """
         self._ratio, self._ratio_at = 1.0, 0
         """The stored bytes per uncompressed byte, and the size of the files that it is from."""
-        self._lately = deque([FREES_LEAST] * IDLE_POLLS, maxlen=IDLE_POLLS)
+        self._quiet_polls = 0
         self.reclaimable = 0
         """About how many bytes a compaction would free."""
-        self.shrunk = 0
-        """The part of `reclaimable` that no new data has taken the place of."""
-        self.is_shrinking = False
-        """Whether the data shrank noticeably between the last two measurements."""
+        self.removed = 0
+        """The part of `reclaimable` that no new data has replaced. It is 0 while data is still
+        leaving, because waiting then saves a compaction.
+        """
 
     @property
-    def freed_lately(self) -> int:
-        """The uncompressed bytes that writes have freed during the last `IDLE_POLLS` polls."""
-        return sum(self._lately)
+    def is_idle(self) -> bool:
+        """Whether writes have hardly freed anything lately."""
+        return self._quiet_polls >= IDLE_POLLS
 
     def count(self, *, freed: int, added: int) -> None:
         """Count the uncompressed bytes of one write."""
-        self._freed_total += freed
-        self._below_peak = max(0, self._below_peak + freed - added)
+        with self._lock:
+            self._freed += freed
+            self._shrunk = max(0, self._shrunk + freed - added)
 
     def count_uncovered(self, size: int) -> None:
         """Count the garbage that compacting a deleted range has left in blob files."""
-        self._below_peak += int(size / self._ratio)
+        self.count(freed=0, added=-int(size / self._ratio))
 
     def forget(self, reclaimed: int) -> None:
         """Forget the garbage of the last measurement, after a compaction that freed `reclaimed`.
@@ -73,28 +69,36 @@ class Garbage:
         Bytes that it freed beyond the estimate are of data that was removed while it ran.
         """
         meanwhile = int(max(0, reclaimed - self.reclaimable) / self._ratio)
-        self._below_peak = max(0, self._below_peak - self._shrunk - meanwhile)
-        self._freed = self._shrunk = 0
+        (freed, shrunk), self._measured = self._measured, (0, 0)
+        with self._lock:
+            self._freed -= freed
+            self._shrunk = max(0, self._shrunk - shrunk - meanwhile)
+        self._save()
 
     def measure(self, store: CompactableStore) -> None:
         """Update the estimates with the writes since the last call."""
-        freed, before = self._freed_total - self._freed_measured, self._shrunk
-        self._freed_measured += freed
-        self._lately.append(freed)
-        self._freed += freed
-        self._shrunk = self._below_peak
-        self.is_shrinking = self._shrunk - before > self._shrunk / 32
-        if self._freed or self._shrunk:
+        freed, shrunk = counted = self._freed, self._shrunk
+        before = self._measured
+        self._quiet_polls = self._quiet_polls + 1 if freed - before[0] < _IDLE_BYTES else 0
+        if freed or shrunk:
             self._measure_ratio(store)
             unmerged = sum(Layout(store, family).unmerged_bytes() for family in store.families)
             unmerged = int(unmerged / self._ratio) + total(store, "size-all-mem-tables")
-            self._freed = min(self._freed, self._shrunk + unmerged)
-        hidden, shrunk = int(self._freed * self._ratio), int(self._shrunk * self._ratio)
+            freed = min(freed, shrunk + unmerged)
+            with self._lock:
+                self._freed -= counted[0] - freed
+        self._measured = freed, shrunk
+        if any(
+            now // FREES_LEAST != then // FREES_LEAST
+            for now, then in zip(self._measured, before, strict=True)
+        ):
+            self._save()
+        is_shrinking = shrunk - before[1] > shrunk / 32
+        hidden, shrunk = int(freed * self._ratio), int(shrunk * self._ratio)
         # RocksDB may have found some of the removed data in its blob files by now.
         known = total(store, "live-blob-file-garbage-size")
         self.reclaimable = min(store.size_bytes(), max(known, hidden + max(0, known - shrunk)))
-        self.shrunk = min(shrunk, self.reclaimable)
-        self._save()
+        self.removed = 0 if is_shrinking else min(shrunk, self.reclaimable)
 
     def _measure_ratio(self, store: CompactableStore) -> None:
         """Measure the compression. RocksDB does not report it for blob files."""
@@ -106,13 +110,8 @@ class Garbage:
             self._ratio, self._ratio_at = min(1.0, (1 + stored) / (1 + raw + blobs)), stored
 
     def _save(self) -> None:
-        counts = self._freed, self._shrunk
-        if any(
-            abs(now - then) >= FREES_LEAST for now, then in zip(counts, self._saved, strict=True)
-        ):
-            with suppress(OSError):  # The disk may be full. The next measurement tries again.
-                self._file.write_text(f"{self._freed} {self._shrunk}\n", encoding="ascii")
-                self._saved = counts
+        with suppress(OSError):  # The disk may be full.
+            self._file.write_text("{} {}\n".format(*self._measured), encoding="ascii")
 
 
 def _load(file: Path) -> tuple[int, int]:

@@ -7,12 +7,14 @@ file has. tests/unit/storage/test_compaction.py fails if the text of the propert
 from __future__ import annotations
 
 import re
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
+from itertools import accumulate, pairwise
 from typing import NamedTuple, Protocol
 
 from kvnode.core.base.batch import Family
 
-_LAST_LEVEL, _BLOB_FILES = "--- level 6 ", "--- blob files "
+_LEVEL, _BLOB_FILES = "--- level ", "--- blob files "
 _TABLE = re.compile(r"^ \d+:(\d+)\[.*?\]\['(\w*)' .*? \.\. '(\w*)' ", re.MULTILINE)
 _OLDEST_BLOB_FILE = re.compile(r" blob_file:(\d+)")
 _BLOB_FILE = re.compile(r"number: (\d+) .*? total_blob_bytes: (\d+) .*? garbage_blob_bytes: (\d+)")
@@ -60,19 +62,37 @@ class BlobFile(NamedTuple):
 class Layout:
     """The files of one column family at one instant."""
 
-    __slots__ = ("_blobs", "_last", "_upper")
+    __slots__ = ("_base", "_blobs", "_levels")
 
     def __init__(self, store: CompactableStore, family: Family) -> None:
         tables, _, self._blobs = store.text_property(family, "sstables").partition(_BLOB_FILES)
-        self._upper, _, self._last = tables.partition(_LAST_LEVEL)
-
-    def upper_tables(self) -> list[Table]:
-        """Return the tables above the last level, which may hide older data below them."""
-        return _tables(self._upper)
+        self._levels = tables.split(_LEVEL)[1:]
+        self._base = store.int_property(family, "base-level")
+        """The level into which level 0 is compacted."""
 
     def last_tables(self) -> list[Table]:
         """Return the tables of the last level, in key order."""
-        return _tables(self._last)
+        return _tables(self._levels[-1])
+
+    def largest_merge(self, first: bytes, last: bytes) -> int:
+        """Return the most bytes that compacting these keys must rewrite at once.
+
+        RocksDB compacts all of level 0 together, and at least one whole table of any other level.
+        Either takes along all tables of the next level that it overlaps, whatever the keys.
+        """
+        newest, *levels = map(_tables, self._levels)
+        sizes = [sum(one.size for one in (*newest, *levels[self._base - 1]))] if newest else []
+        for upper, lower in pairwise([*filter(None, levels), []]):
+            firsts, lasts = [one.first for one in lower], [one.last for one in lower]
+            before = [0, *accumulate(one.size for one in lower)]
+            sizes += [
+                one.size
+                + before[bisect_right(firsts, one.last)]
+                - before[bisect_left(lasts, one.first)]
+                for one in upper
+                if one.first <= last and first <= one.last
+            ]
+        return max(sizes, default=0)
 
     def blob_files(self) -> list[BlobFile]:
         """Return the blob files, oldest first."""
@@ -80,8 +100,9 @@ class Layout:
 
     def unmerged_bytes(self) -> int:
         """Return an upper bound on the data that has not reached the last level yet."""
-        size = sum(table.size for table in self.upper_tables())
-        if oldest := min(map(int, _OLDEST_BLOB_FILE.findall(self._upper)), default=0):
+        upper = "".join(self._levels[:-1])
+        size = sum(table.size for table in _tables(upper))
+        if oldest := min(map(int, _OLDEST_BLOB_FILE.findall(upper)), default=0):
             size += sum(one.size - one.garbage for one in self.blob_files() if one.number >= oldest)
         return size
 

@@ -24,7 +24,6 @@ import rocksdict
 from kvnode.core.base.batch import Change, Family, Range
 from kvnode.core.constants import SCAN_BYTES
 from kvnode.storage.compaction import Compactor
-from kvnode.storage.compaction_policy import COLLECT_LEAST, COLLECT_OLDEST
 from kvnode.storage.port import (
     BEHIND_ALL,
     Found,
@@ -143,6 +142,7 @@ def _options(tuning: Tuning, cache: rocksdict.Cache) -> rocksdict.Options:
     # Keep RocksDB's default ratios, so that compaction space scales with the write buffer.
     options.set_target_file_size_base(2 * tuning.write_buffer)
     options.set_max_bytes_for_level_base(8 * tuning.write_buffer)
+    options.set_max_compaction_bytes(tuning.compaction)
     # A delete frees no space until it is compacted with the data that it deletes.
     options.add_compact_on_deletion_collector_factory(0, 0, _DELETED_FROM)
     options.set_db_write_buffer_size(tuning.write_buffers_total)
@@ -163,10 +163,10 @@ def _options(tuning: Tuning, cache: rocksdict.Cache) -> rocksdict.Options:
     options.set_min_blob_size(BLOB_BYTES)
     options.set_blob_file_size(2 * tuning.write_buffer)
     options.set_blob_compression_type(rocksdict.DBCompressionType.lz4())
-    # `tidy` turns blob garbage collection on when it is needed.
+    # Blob garbage collection would make every compaction, however small, rewrite the oldest blob
+    # files. Only a forced compaction turns it on, and RocksDB then starts none by itself.
     options.set_enable_blob_gc(False)
-    options.set_blob_gc_age_cutoff(COLLECT_OLDEST)
-    options.set_blob_gc_force_threshold(COLLECT_LEAST)
+    options.set_blob_gc_force_threshold(1.0)
     options.set_max_open_files(tuning.open_files)
     # Each of the default 64 shards would close files on its own, long before the limit is reached.
     options.set_table_cache_num_shard_bits(0)
@@ -228,7 +228,7 @@ class RocksStore:
         self._handles = [self._db.get_column_family_handle(name) for name in columns]
         self.has_chunks = _CHUNKS in columns
         """Whether the store has the `CHUNKS` column family."""
-        self.compactor = Compactor(self, path)
+        self.compactor = Compactor(self, path, step_bytes=tuning.compaction)
         self._ahead = 0 if is_salvage else _AHEAD_BYTES  # the next blocks may be unreadable
         self._write_options = rocksdict.WriteOptions()
         # A stalled write raises instead of waiting, because it would wait with the GIL held.
@@ -341,10 +341,7 @@ class RocksStore:
             raise translate(error) from error
 
     def tidy(self) -> None:
-        """Poll the compactor. Call this periodically, even while nothing is written.
-
-        It takes under a millisecond, or about 50 ms when blob garbage collection starts or ends.
-        """
+        """Poll the compactor. Call this periodically, even while nothing is written."""
         self.compactor.poll()
 
     def int_property(self, family: Family, name: str) -> int:
@@ -374,13 +371,13 @@ class RocksStore:
         options.set_bottommost_level_compaction(
             rocksdict.BottommostLevelCompaction.force_optimized()
         )
-        errors = self.int_property(Family.RECORDS, "background-errors")
+        errors = self._background_errors()
         with _translated():
             self._families[family].compact_range(first, last, options)
         # rocksdict discards the result of a compaction. After corruption, every write fails.
         with suppress(StorageStalled), _translated():
             self._families[Family.META].delete(_UNUSED_KEY, self._write_options)
-        if self.int_property(Family.RECORDS, "background-errors") > errors:
+        if self._background_errors() > errors:
             raise StorageError("RocksDB failed to compact; the file LOG in the store says why")
 
     def scan(
@@ -475,6 +472,10 @@ class RocksStore:
                 raise
         finally:
             del database  # else a traceback would keep the database object alive
+
+    def _background_errors(self) -> int:
+        # RocksDB counts the errors of all column families in the default one.
+        return self._db.property_int_value("rocksdb.background-errors") or 0
 
     def _open_unverified(self, name: str) -> rocksdict.Rdict:
         """Return a second view of a column family, because a multi-get ignores per-call options."""

@@ -4,11 +4,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from kvnode.storage.compaction_policy import write_buffer
-
 _MIB = 1 << 20
 _OPEN_FILES_MAX = 16_384
 """The most files that RocksDB ever keeps open. They hold about a terabyte."""
+_BUFFERS_A_DISK, _BUFFER_LEAST = 64, 4 * _MIB
+"""A write buffer (memtable) is limited to 1/64 of the disk, but is at least 4 MiB.
+
+Compacting level 0 temporarily needs the disk space of about ten buffers. A buffer below the minimum
+would be full after a few large values, and stall writes.
+"""
+_COMPACTIONS_A_DISK = 16
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,6 +30,12 @@ class Tuning:
     """The cache for blocks, indexes and filters, which bounds the memory used by reads."""
     log_total: int = 128 * _MIB
     """The total size of the write-ahead logs. Above it, the oldest memtable is flushed."""
+    compaction: int = 256 * _MIB
+    """The most that one compaction below level 0 rewrites, and so the extra space that it needs.
+
+    RocksDB ends each table before it overlaps more than this of the next level. A small table of
+    deletes could otherwise span all keys, and be compacted with the whole store at once.
+    """
     info_log_file: int = 4 * _MIB
     """The size of one of RocksDB's own LOG files. Five are kept."""
     open_files: int = 256
@@ -47,11 +58,12 @@ class Tuning:
         return replace(self, open_files=max(self.open_files, share))
 
     def fit(self, disk_bytes: int) -> Tuning:
-        """Return these settings scaled down for a small disk. From 2 GiB on they are unchanged."""
-        share = min(1.0, write_buffer(disk_bytes) / self.write_buffer)
+        """Return these settings scaled down for a small disk. From 4 GiB on they are unchanged."""
+        share = min(1.0, max(_BUFFER_LEAST, disk_bytes // _BUFFERS_A_DISK) / self.write_buffer)
         return replace(
             self,
             write_buffer=int(self.write_buffer * share),
             write_buffers_total=int(self.write_buffers_total * share),
             log_total=int(self.log_total * share),
+            compaction=min(self.compaction, disk_bytes // _COMPACTIONS_A_DISK),
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -16,6 +16,7 @@ from kvnode.storage import compaction_run
 from kvnode.storage.compaction_policy import disk_bytes, free_bytes
 from kvnode.storage.garbage import IDLE_POLLS
 from kvnode.storage.layout import Layout
+from kvnode.storage.port import StorageError
 from kvnode.storage.rocks import RocksStore, Tuning
 from tests.support.stores import small_disk, wait_until
 from tests.support.tiers import long_except
@@ -23,7 +24,7 @@ from tests.support.tiers import long_except
 pytestmark = pytest.mark.slow
 
 _MIB = 1 << 20
-_SMALL_BUFFERS = Tuning(write_buffer=_MIB)
+_SMALL_BUFFERS = Tuning(write_buffer=_MIB, compaction=2 * _MIB)
 
 
 @pytest.fixture
@@ -186,7 +187,6 @@ def test_blob_files_are_rewritten_only_after_the_last_of_many_deleted_ranges(sto
 
 
 def test_a_requested_compaction_works_in_steps_and_keeps_every_value(store, monkeypatch):
-    monkeypatch.setattr(compaction_run, "step_bytes", lambda _: 2 * _MIB)
     monkeypatch.setattr(compaction_run, "_BLOBS_PER_TABLE_BYTE", 0)
     small, large = scattered(3_000), scattered(60, seed=1)
     put(store, small, 2_000)
@@ -262,6 +262,48 @@ def test_deleting_half_of_the_records_leaves_half_of_the_disk_free(tmp_path: Pat
         kept = store.get(Family.RECORDS, names[1::2])
         assert {len(value) for value in kept if isinstance(value, bytes)} == {200_000}
         assert None not in kept
+
+
+@pytest.mark.root
+def test_a_store_that_is_larger_than_the_free_space_is_compacted_after_scattered_deletes(tmp_path):
+    """The deletes form one small table that spans all keys."""
+    with small_disk(tmp_path / "disk", 256) as disk, closing(_store_on(disk)) as store:
+        names = _fill(store, disk, 10_000, leave=64 * _MIB)
+        assert compact(store).state == "done"
+        size = store.size_bytes()
+        delete(store, names[::5], 10_000)
+        assert compact(store).state == "done"
+        assert store.size_bytes() < 0.85 * size
+        put(store, [b"k"], 1)
+
+
+@pytest.mark.root
+def test_a_compaction_that_must_rewrite_more_at_once_than_is_free_does_not_begin(tmp_path):
+    """The last level is small, and level 0 holds nearly all data."""
+    tuning = Tuning(write_buffer=8 * _MIB, compaction=_MIB)
+    with (
+        small_disk(tmp_path / "disk", 64) as disk,
+        closing(RocksStore(disk, tuning=tuning)) as store,
+    ):
+        store.set_options(Family.RECORDS, {"disable_auto_compactions": "true"})
+        put(store, scattered(3_600), 10_000)
+        wait_until(partial(_is_idle, store))
+        assert "are free" in compact(store).why
+        put(store, [b"k"], 1)
+
+
+@pytest.mark.root
+def test_a_compaction_that_runs_out_of_space_raises_an_error(tmp_path):
+    with small_disk(tmp_path / "disk", 64) as disk:
+        store = RocksStore(disk, tuning=Tuning(write_buffer=8 * _MIB))
+        store.set_options(Family.RECORDS, {"disable_auto_compactions": "true"})
+        put(store, scattered(3_600), 10_000)
+        errors = store._background_errors()
+        with pytest.raises(StorageError):
+            store.compact(Family.RECORDS, None, None)
+        assert store._background_errors() > errors
+        with suppress(StorageError):
+            store.close()
 
 
 def _store_on(disk: Path) -> RocksStore:
