@@ -86,7 +86,7 @@ def test_parts_go_within_minutes_and_a_slow_reader_gets_an_error():
 
         until(is_reclaimed, within_s=90, what="the removal of the parts")
         with pytest.raises(kvclient.Unavailable, match="replaced"):
-            [*slow]
+            list(slow)
         assert db.get_many(["kept", "overwritten", "shrunk"]) == [value(0), value(6), b"small"]
 
 
