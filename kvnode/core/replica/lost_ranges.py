@@ -49,7 +49,8 @@ class LostRanges:
     """The ranges of one replica. `is_proven` tells whether it has caught up on a partition."""
 
     __slots__ = (
-        "_is_proven", "_number", "_sources", "_topology", "damaged", "reports", "unsaved",
+        "_is_proven", "_number", "_received", "_sources", "_topology", "damaged", "reports",
+        "unsaved",
     )  # fmt: skip
 
     def __init__(
@@ -64,6 +65,8 @@ class LostRanges:
         """The unproven partitions in which this store has lost records."""
         self._sources: dict[Partition, set[NodeNumber]] = {}
         """For each damaged partition, the reachable peers that vouch for all of it."""
+        self._received: dict[Partition, set[str]] = {}
+        """For each partition, the keyspaces that this pending replica has copied from a peer."""
         self.unsaved: set[Partition] = set()
         """The partitions that `save` has yet to write."""
 
@@ -77,11 +80,15 @@ class LostRanges:
         return any(start < last and first < (end or END) for first, last in spans)
 
     def losses(self) -> dict[str, list[Partition]]:
-        """Return the partitions that have a lost range, by keyspace name."""
+        """Return the partitions that have a lost range, by keyspace name.
+
+        A pending replica reports none, because it may not have asked every peer yet.
+        """
         found: dict[str, list[Partition]] = {}
         for partition in sorted(filter(self._is_proven, [*self.reports])):
             for keyspace in self._keyspaces(partition):
-                if self.reports.get(partition, {}).get(keyspace.stored):
+                spans = self.reports.get(partition, {}).get(keyspace.stored)
+                if spans and self._is_current(partition, keyspace):
                     found.setdefault(keyspace.name, []).append(partition)
         return found
 
@@ -113,6 +120,7 @@ class LostRanges:
         """Stop vouching for the `missing` ranges of a partition, or for all of it if None."""
         whole, report = (self._bounds(partition),), dict(self.reports.get(partition, {}))
         if missing is None:
+            self._received.pop(partition, None)
             self._set(partition, {name: whole for name, spans in report.items() if spans})
             return
         if here := intersection(missing, whole):
@@ -148,17 +156,17 @@ class LostRanges:
         self, partition: Partition, peer: NodeNumber, theirs: Report, *, is_peer_proven: bool
     ) -> None:
         """Apply a complete comparison, given the peer's state when it began."""
-        if not theirs and partition not in self.reports and self._is_proven(partition):
-            return
         report = dict(self.reports.get(partition, {}))
         for keyspace in self._keyspaces(partition):
             name, replicas = keyspace.stored, self._topology.current_replicas(partition, keyspace.n)
             doubts = theirs.get(name, () if is_peer_proven else None)
             if doubts is not None and peer in replicas:
-                is_current = self._number in replicas
-                ours = self._doubts(partition, name) if is_current else report.get(name)
+                ours = self._doubts(partition, keyspace)
                 report[name] = doubts if ours is None else intersection(ours, doubts)
-        self._set(partition, report)
+                if self._number not in replicas:
+                    self._received.setdefault(partition, set()).add(name)
+        if theirs or partition in self.reports or not self._is_proven(partition):
+            self._set(partition, report)
 
     def accept(self, keyspaces: Iterable[str]) -> None:
         """Vouch again for the lost ranges of these keyspaces."""
@@ -171,6 +179,11 @@ class LostRanges:
         """Apply a new topology, and forget the ranges that no longer concern this replica."""
         self._topology = topology
         self.damaged.intersection_update(topology.partitions_of(self._number))
+        for partition, names in [*self._received.items()]:
+            held = self._keyspaces(partition)
+            names &= {each.stored for each in held if not self._is_current(partition, each)}
+            if not names:
+                del self._received[partition]
         for partition, report in [*self.reports.items()]:
             self._set(partition, report)
 
@@ -211,10 +224,16 @@ class LostRanges:
         if kept != before or partition in self.damaged or is_proven:
             self.unsaved.add(partition)
 
-    def _doubts(self, partition: Partition, keyspace: str) -> Spans | None:
+    def _doubts(self, partition: Partition, keyspace: Keyspace) -> Spans | None:
         """Return the ranges that this replica cannot vouch for, or None if it knows nothing."""
-        unlisted = () if self._is_proven(partition) else None
-        return self.reports.get(partition, {}).get(keyspace, unlisted)
+        # A pending replica of one keyspace can be proven as a current replica of another.
+        name, received = keyspace.stored, self._received.get(partition, ())
+        has_data = self._is_current(partition, keyspace) or name in received
+        unlisted = () if has_data and self._is_proven(partition) else None
+        return self.reports.get(partition, {}).get(name, unlisted)
+
+    def _is_current(self, partition: Partition, keyspace: Keyspace) -> bool:
+        return self._number in self._topology.current_replicas(partition, keyspace.n)
 
     def _intact(self, partition: Partition) -> Report:
         return {keyspace.stored: () for keyspace in self._keyspaces(partition)}

@@ -67,8 +67,10 @@ class LossReports:
 
     def _check_reports(self, host: Host) -> None:
         proofs = host.incarnation.replica.proofs
-        for partition in filter(proofs.is_proven, proofs.lost.reports):
-            for name, spans in proofs.lost.reports[partition].items():
+        for label, partitions in proofs.lost.losses().items():
+            name = host.incarnation.replica.topology.keyspace(label).stored
+            for partition in partitions:
+                spans = proofs.lost.reports[partition][name]
                 known = self._true.get((partition, name), ())
                 if not _covers(known, spans):
                     if why := self._why_false(partition, name, spans, known):

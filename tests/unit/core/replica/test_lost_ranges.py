@@ -11,6 +11,7 @@ from kvnode.core.keys import encode_key, partition_of_key
 from kvnode.core.replica.lost_ranges import LOST, decode_report
 from kvnode.core.replica.proofs import UNPROVEN, UnprovenPartitions
 from kvnode.core.ring.topology import Evict, Keyspace
+from kvnode.core.ring.types import Transfer, TransferStage
 from tests.unit.core.builders import topology
 
 TOPOLOGY = topology(3)
@@ -70,6 +71,23 @@ def test_a_wiped_replica_takes_over_a_loss_and_an_acceptance_spreads():
     replicas[1].lost.accept(["default"])
     compare(replicas, 2, 1)
     assert [lost_keys(each) for each in replicas.values()] == [[], [], [A]]
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_joining_replica_reports_only_what_all_its_peers_have_lost(is_lost):
+    known = topology(4, keyspaces=[Keyspace(name="default")])
+    old = known.owner_numbers[P]
+    (new,) = {1, 2, 3, 4} - {*old}
+    transfer = Transfer(P, (new, *old[1:]), TransferStage.FILLING)
+    moving = replace(known, transfers=(transfer,))
+    for order in permutations(old):
+        replicas = {number: replica(number, known=moving) for number in (*old, new)}
+        for number in old if is_lost else old[:1]:
+            replicas[number].mark_unproven([P], (single(A),))
+        for peer in order:
+            compare(replicas, new, peer)
+            assert not replicas[new].lost.losses()
+        assert lost_keys(replicas[new]) == [A] * is_lost
 
 
 def test_a_peer_vouches_only_for_the_keyspaces_that_it_replicates():
