@@ -57,7 +57,7 @@ class Store(Protocol):
     async def put(self, key: bytes, value: bytes, /, *, ttl: TTL = None) -> object:
         """Store the value."""
 
-    async def delete(self, key: bytes, /) -> None:
+    async def delete(self, key: bytes, /) -> object:
         """Delete the value."""
 
 
