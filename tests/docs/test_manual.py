@@ -76,7 +76,9 @@ def rows_of(text: str) -> list[dict[str, str]]:
     return [dict(zip(head, row, strict=True)) for row in rows]
 
 
-@pytest.mark.parametrize(("heading", "peer"), [("etcd", "etcd"), ("Redis with Sentinel", "sentinel")])
+@pytest.mark.parametrize(
+    ("heading", "peer"), [("etcd", "etcd"), ("Redis with Sentinel", "sentinel")]
+)
 def test_each_figure_of_the_readme_is_one_cell_of_the_linked_results_and_names_its_load(
     heading: str, peer: str
 ) -> None:
