@@ -32,6 +32,9 @@ must respond for 0.25 s before it counts as up, and this time doubles up to 30 s
 doubles its `failover_ms`. A quiet minute resets both. A restarted peer counts as up at once. A peer
 that announces its shutdown stays SILENT until it reconnects.
 
+This *probation* lasts only while every other peer in this node's region is up. Otherwise the node
+would do without two replicas although one of them responds, and a sloppy quorum could miss a write.
+
 See Hayashibara et al., "The phi accrual failure detector" (2004), and Dadgar et al., "Lifeguard"
 (2018).
 """
@@ -147,7 +150,7 @@ class FailureDetector:
     def add(self, node: NodeNumber, now: Instant, *, is_remote: bool = False) -> None:
         """Start tracking a peer. It counts as down until its handshake completes."""
         limits = self._limits.between_regions() if is_remote else self._limits
-        peer = PeerHealth(self._active_time_us(now), Timeouts(limits))
+        peer = PeerHealth(self._active_time_us(now), Timeouts(limits), is_remote=is_remote)
         self._peers[node] = self.watched[node] = peer
 
     def follow(
@@ -503,11 +506,31 @@ class FailureDetector:
             peer.forget()
         if peer.responding_since == NOT_RESPONDING or silent_us > self._usual_us(peer):
             peer.responding_since = at
-        if at - peer.responding_since < peer.probation_us():
+        if at - peer.responding_since >= peer.probation_us():
+            peer.returns = max(
+                0, peer.returns if peer.skips_probation else min(peer.returns + 1, _RETURNS)
+            )
+        elif self._can_spare(peer):
             return []
-        peer.returns = max(
-            0, peer.returns if peer.skips_probation else min(peer.returns + 1, _RETURNS)
+        return self._mark_up(node, peer, at)
+
+    def _can_spare(self, peer: PeerHealth) -> bool:
+        """Return whether all other peers in this node's region are up."""
+        return all(
+            other.state is PeerState.UP or other.is_remote or other is peer
+            for other in self._peers.values()
         )
+
+    def _end_probations(self, at: int) -> list[PeerStateChange]:
+        """Mark the responding peers as up, if they are on probation and cannot be spared."""
+        changes = []
+        for node, peer in self.watched.items():
+            is_responding = peer.is_on_probation and at - peer.responded_at <= self._usual_us(peer)
+            if is_responding and not self._can_spare(peer):
+                changes += self._mark_up(node, peer, at)
+        return changes
+
+    def _mark_up(self, node: NodeNumber, peer: PeerHealth, at: int) -> list[PeerStateChange]:
         peer.is_fresh = False
         peer.alarms = min(peer.alarms + (peer.state is PeerState.SILENT), _RETURNS)
         return self._set(node, peer, PeerState.UP, "heard", at)
@@ -524,7 +547,9 @@ class FailureDetector:
                 peer.forget()
         peer.state, peer.changed_at = state, at
         peer.responding_since = NOT_RESPONDING
-        return [PeerStateChange(_event(node, was, state), why)]
+        # The returns come first, so that the core never sees both peers as unavailable.
+        returns = self._end_probations(at) if was is PeerState.UP else []
+        return [*returns, PeerStateChange(_event(node, was, state), why)]
 
 
 def _event(

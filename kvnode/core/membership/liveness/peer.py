@@ -40,6 +40,7 @@ class PeerHealth:
         "is_leaving",
         "is_open",
         "is_quiet",
+        "is_remote",
         "is_reported",
         "is_timeout_restarted",
         "last_beat",
@@ -57,8 +58,10 @@ class PeerHealth:
         "was_brief",
     )
 
-    def __init__(self, at: int, timeouts: Timeouts) -> None:
+    def __init__(self, at: int, timeouts: Timeouts, *, is_remote: bool = False) -> None:
         self.timeouts = timeouts
+        self.is_remote = is_remote
+        """Whether the peer is in another region."""
         self.state = PeerState.DOWN
         self.is_open = False
         self.is_fresh = False
@@ -111,6 +114,11 @@ class PeerHealth:
         and is not flapping.
         """
         return self.returns < 0 or (self.is_fresh and not self.was_brief)
+
+    @property
+    def is_on_probation(self) -> bool:
+        """Whether the peer has responded again on its connection, but does not count as up yet."""
+        return self.responding_since != NOT_RESPONDING and self.is_open and not self.is_leaving
 
     def probation_us(self) -> int:
         """Return for how many microseconds the peer must keep responding before it counts as up
