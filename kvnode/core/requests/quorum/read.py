@@ -21,7 +21,7 @@ Invariants:
 - Weak responses count last (kvnode.core.requests.quorum.weak_reads).
 - A result also needs responses from each of the read's further `quorums` and `regions`.
 - The result covers everything that the session has seen.
-- A node that has failed is not asked again.
+- A node that was asked and has failed is not asked again.
 - A replica that cannot read its record (abstains) never counts as reporting the key absent.
 - A client's read that finds nothing in a lost range fails (kvnode.core.replica.lost_ranges).
 
@@ -376,6 +376,7 @@ class ReadOp:
             self._weak = WeakQuorum(Instant(now + wait_us))
         if now >= self._weak.until_us:
             return False
+        self._add_returned_owners(fx)
         step = self._weak.next_step(
             self.replies,
             self.request.r,
@@ -618,6 +619,13 @@ class ReadOp:
         if self._may_add_fallbacks:
             self._may_add_fallbacks = False
             self._reachable += fx.fallbacks(self)
+
+    def _add_returned_owners(self, fx: Effects) -> None:
+        """Make candidates of the owners that were down when the read began, and are healthy now."""
+        for node in self.owners:
+            if node not in self._reachable and fx.is_healthy(node):
+                self.replies.failed.pop(node, None)
+                self._reachable.append(node)
 
     def _add_all_candidates(self, fx: Effects) -> None:
         """Make all pending replicas and fallback nodes candidates for this read, because r owners

@@ -74,6 +74,7 @@ class Effects(ReadEffects):
     spare: Sequence[NodeNumber] = ()
     """The fallback nodes."""
     suspects: Sequence[NodeNumber] = ()
+    down: set[NodeNumber] = field(default_factory=set)
     second_row: Sequence[NodeNumber] = ()
     usual_us: int = WIDEN_US
     budget: int = 99
@@ -94,7 +95,7 @@ class Effects(ReadEffects):
         return self.second_row
 
     def is_healthy(self, node: NodeNumber) -> bool:
-        return node not in self.suspects
+        return node not in self.suspects and node not in self.down
 
     def is_suspect(self, node: NodeNumber) -> bool:
         return node in self.suspects
@@ -154,6 +155,7 @@ class Reading:
         **request: object,
     ) -> None:
         self.fx = Effects(usual_us=usual_us, budget=budget, spare=fallbacks, suspects=suspects)
+        self.fx.down = set() if reachable is None else {*owners} - {*reachable}
         self.op = ReadOp(
             40,
             get(**request),
@@ -1212,6 +1214,16 @@ def test_strict_read_never_queries_a_fallback() -> None:
     read.fall_silent(2)
     read.lose(3)
     assert read.fx.contacted == [1, 2, 3]
+
+
+def test_replica_that_returns_during_a_read_is_queried_before_a_fallback_counts() -> None:
+    read = Reading(reachable=(3,), fallbacks=(4,))
+    read.receive(3, OLD)
+    read.fx.down.remove(1)
+    read.receive(4, OLD)
+    assert (read.op.phase, read.fx.contacted) == (Phase.WAITING, [3, 4, 1])
+    read.receive(1, NEW)
+    assert read.fx.repaired == {3: NEW}
 
 
 def test_all_fallbacks_are_queried_before_one_of_them_counts() -> None:
