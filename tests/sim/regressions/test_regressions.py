@@ -19,6 +19,7 @@ from kvnode.core.jobs.antientropy.responder import ExchangeResponder, Holdings
 from kvnode.core.jobs.conflicts.settler import Settler
 from kvnode.core.jobs.integrity import rollback
 from kvnode.core.jobs.reaping.reap_proof import ReapProof
+from kvnode.core.membership.liveness.detector import FailureDetector
 from kvnode.core.messages.background import TakeOver
 from kvnode.core.messages.events import Instant, NodeNumber, Outbox
 from kvnode.core.replica.conflict_log import ConflictLog
@@ -207,7 +208,18 @@ def _a_coordinator_that_is_behind_counts_at_once() -> list[Place]:
     return [(Replication, "_needs_hinted_writes", lambda self, op: False)]
 
 
+def _a_probation_outlasts_other_failures() -> list[Place]:
+    return [(FailureDetector, "_can_spare", lambda self, peer: True)]
+
+
+def _a_read_ignores_replicas_that_return() -> list[Place]:
+    return [(ReadOp, "_add_returned_owners", lambda self, fx: None)]
+
+
 BEFORE: dict[str, Callable[[], Sequence[Place]]] = {
+    "a-node-freezes-while-its-peers-are-on-probation": _a_probation_outlasts_other_failures,
+    "a-node-is-killed-while-another-is-on-probation": _a_probation_outlasts_other_failures,
+    "a-replica-returns-during-a-read": _a_read_ignores_replicas_that_return,
     "an-increment-follows-a-hinted-one": _a_coordinator_that_is_behind_counts_at_once,
     "a-wiped-node-has-an-outdated-topology": _a_node_is_proven_where_it_is_no_replica,
     "a-stored-promise-is-damaged": MUTANTS["durable"].places,

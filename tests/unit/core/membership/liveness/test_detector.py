@@ -319,6 +319,46 @@ def test_probation_restarts_if_the_peer_stops_responding(bench: Bench) -> None:
     assert judged(2) is PeerState.UP
 
 
+def start_probation(bench: Bench, *, is_other_remote: bool = False) -> None:
+    """Add a healthy peer, node 3, and let node 2 flap until it is on probation."""
+    bench.detector.add(3, bench.now, is_remote=is_other_remote)
+    bench.detector.on_opened(3, INCARNATION, bench.now)
+    for _ in range(2):
+        bench.lose()
+        bench.open()
+    assert bench.peer_state is PeerState.DOWN
+
+
+def test_probation_ends_before_the_failure_of_another_peer_is_reported(bench: Bench) -> None:
+    start_probation(bench)
+    changes = bench.detector.on_lost(3, "connection lost", bench.now)
+    assert [(type(event), event.node) for event, _ in changes] == [(PeerUp, 2), (PeerDown, 3)]
+
+
+def test_flapping_peer_has_no_probation_while_another_peer_is_down(bench: Bench) -> None:
+    start_probation(bench)
+    bench.lose()
+    bench.detector.on_lost(3, "connection lost", bench.now)
+    assert bench.peer_state is PeerState.DOWN
+    bench.open()
+    assert bench.detector.state(2) is PeerState.UP
+
+
+def test_probation_outlasts_a_failure_in_another_region(bench: Bench) -> None:
+    start_probation(bench, is_other_remote=True)
+    bench.detector.on_lost(3, "connection lost", bench.now)
+    bench.run(100 * MS)
+    assert bench.peer_state is PeerState.DOWN
+
+
+def test_failure_of_another_peer_does_not_mark_an_unresponsive_peer_up(bench: Bench) -> None:
+    start_probation(bench)
+    bench.answers = False
+    bench.run(500 * MS)
+    bench.detector.on_lost(3, "connection lost", bench.now)
+    assert bench.peer_state is PeerState.DOWN
+
+
 def test_stable_minute_resets_the_flapping_penalty(bench: Bench) -> None:
     for _ in range(4):
         bench.lose()
