@@ -71,9 +71,12 @@ def _adds_data(replica: Replica, write: ClientWrite) -> bool:
             return not _local_values(replica, key)
         case Put():
             return name not in _BOOKKEEPING
-        case Join() if operation.value[0] == COUNTER.tag:  # Only a new key's header adds data.
-            header = COUNTER.decode(operation.value[1:]).header
-            has_type = header is not None and header.type_at(replica.wall_ms) is not None
+        case Join() if operation.value[0] == COUNTER.tag:
+            count = COUNTER.decode(operation.value[1:])
+            if (header := count.header) is None:  # Only a put of a new value adds data.
+                base = count.base
+                return bool(base and base.value and base.write_id == write.write_id)
+            has_type = header.type_at(replica.wall_ms) is not None
             return has_type and not _local_values(replica, key)
         case Conditional(request):
             is_exempt = is_lease_key(name) or is_pop_claim(name, request.value)
