@@ -110,6 +110,8 @@ class ClusterService:
         """Return this node's status."""
         topology = self._node.topology
         member = topology.by_number(self._node.number)
+        if self._readiness.why_rejoining:  # The last poll may advise a step that has been taken.
+            self._readiness.why_rejoining = self._node.rejoin.poll()
         status = kv_pb2.Status(
             node=self._local.id,
             cluster=topology.name,
