@@ -263,7 +263,8 @@ def shop_requests(arguments: argparse.Namespace) -> int:
     )  # fmt: skip
     shown, rows = tee(shop.measure(plan, arguments.stores, arguments.faults, _print_line))
     _show_rows("shop", arguments, shown)
-    return int(any(row["lost"] or row["doubled"] for row in rows if row["store"] == "kvnode"))
+    ours = [row for row in rows if row["store"] == "kvnode"]
+    return int(any(report.count_in(row[name]) for row in ours for name in ("lost", "doubled")))
 
 
 def change_feed(arguments: argparse.Namespace) -> int:

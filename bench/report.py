@@ -100,6 +100,11 @@ def out_of(count: float, total: float) -> str:
     return f"{count:,.0f} of {total:,.0f}"
 
 
+def count_in(cell: str) -> int:
+    """Return the count of failures in a result of `out_of`."""
+    return int(cell.split()[0].replace(",", ""))
+
+
 def tabulated(rows: Sequence[Mapping[str, object]]) -> list[list[str]]:
     """Return rows with the same keys as a table, whose header row has the keys."""
     cells = (["-" if each is None else str(each) for each in row.values()] for row in rows)

@@ -9,6 +9,7 @@ import pytest
 
 from bench import page, web_calls
 from bench.__main__ import main
+from bench.report import count_in
 from kvnode.bench.machine import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
@@ -46,7 +47,7 @@ def test_shop_outlasts_a_frozen_node_and_becomes_a_section(store, tmp_path):
     (row,) = result["rows"]
     assert row["p99 ms"] > 0
     if store == "sentinel":  # kvclient does not retry an append that may have been applied.
-        assert row["failed"] == 0
+        assert count_in(row["failed"]) == 0
     assert f"| {store} | freeze |" in page.render([(kept.name, result)])[0]
 
 
@@ -60,4 +61,4 @@ def test_healthy_shop_also_runs_in_processes_with_blocking_clients(store, tmp_pa
     rows = json.loads(kept.read_text())["rows"]
     assert [row["callers"] for row in rows] == ["3 tasks", "2 processes"]
     assert all(row["requests/s"] > 0 for row in rows)
-    assert not any(row["failed"] or row["lost"] or row["doubled"] for row in rows)
+    assert not any(count_in(row[name]) for row in rows for name in ("failed", "lost", "doubled"))
