@@ -34,7 +34,7 @@ _ONE_WRITE: Final = frozenset((
 """The commands that take effect by one write, which the store serves if it enlarges nothing."""
 _TOO_LARGE: Final = (
     "too many replicas of the key lack the disk space for this command and the others that are "
-    "running: write less at a time, or add space"
+    "running: write less at a time, add space, or set min_free_bytes below a quarter of the disk"
 )
 
 
