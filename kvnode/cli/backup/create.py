@@ -32,6 +32,7 @@ from kvnode.cli.backup.conflict_log import encode_conflict
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot, segments_of
 from kvnode.cli.backup.large_values import with_all_parts
 from kvnode.cli.backup.segments import SEGMENT_LEAST, Segment, Segmenter, is_key
+from kvnode.cli.backup.used_parts import ConflictReader
 from kvnode.cli.cluster import target
 from kvnode.cli.errors import FAILED, CommandError, UsageError, describe_error
 from kvnode.cli.progress import Progress, progress
@@ -154,7 +155,8 @@ async def _read_cluster(
         stored = client.keyspace(name).stored()
         settings = client.topology.keyspaces.get(name, topology.keyspaces[name])
         others = [topology.keyspaces[each] for each in topology.keyspaces if each != name]
-        space = await save_keyspace(writer, settings, stored, others)
+        conflicts = partial(client.conflicts, name, state="settled")
+        space = await save_keyspace(writer, settings, stored, others, conflicts)
         if space is not None:
             spaces.append(space)
             if client.topology.generations.get(name) != topology.generations.get(name):
@@ -192,17 +194,20 @@ async def save_keyspace(
     settings: kvclient.KeyspaceSettings,
     stored: RawKeyspace,
     others: Sequence[kvclient.KeyspaceSettings] = (),
+    conflicts: ConflictReader | None = None,
 ) -> SavedKeyspace | None:
     """Save a keyspace; return None if it was dropped before it had been read completely.
 
     A keyspace that is flushed or recreated meanwhile is read again. The cluster's other keyspaces,
-    `others`, only determine the advice after a failure.
+    `others`, only determine the advice after a failure. The large values in `conflicts` keep their
+    chunks.
     """
     attempts = 0
     while True:
         generation = await stored.generation()
         try:
-            space = await writer.keyspace(settings, with_all_parts(stored, writer.on_unstable))
+            records = with_all_parts(stored, writer.on_unstable, conflicts)
+            space = await writer.keyspace(settings, records)
             # After a drop or a flush, the nodes may have erased keys before the last page was read.
             if await stored.settings() is None or await stored.generation() != generation:
                 raise kvclient.UnknownKeyspace("it was dropped or flushed while it was being read")

@@ -6,6 +6,9 @@ their TTL is renewed, and still find the new manifest. Such chunks are fetched a
 
 Nodes may also remove the chunks of a value that is replaced during the backup. The key is then read
 again, so its record is held back until its chunks are saved.
+
+Chunks that no manifest refers to when the scan reaches them are left out. If their manifest appears
+later, they are fetched like the others that the scan has missed.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.cli import terminal
 from kvnode.cli.backup.replaced_keys import RecordSource, unmixed_records
 from kvnode.cli.backup.typed_keys import without_deleted_members
+from kvnode.cli.backup.used_parts import ConflictReader, KeyReader, PartUsage
 from kvnode.core.constants import WRITE_ID_BYTES
 from kvnode.core.versions.saved import SavedVersion, packed, saved_contents
 from kvproto.formats.parts import (
@@ -39,25 +43,26 @@ from kvproto.formats.reserved import is_lease_key
 _ATTEMPTS = 5
 
 
-class Source(RecordSource, Protocol):
+class Source(RecordSource, KeyReader, Protocol):
     """A keyspace whose records can be read exactly as the nodes store them."""
-
-    async def get(self, key: bytes, /) -> bytes | None:
-        """Return the value that is stored under a key."""
 
 
 async def with_all_parts(
-    source: Source, on_unstable: Callable[[bytes], None]
+    source: Source, on_unstable: Callable[[bytes], None], conflicts: ConflictReader | None = None
 ) -> AsyncIterator[SavedRecord]:
     """Yield the records of a keyspace. Each manifest comes after all chunks of its value.
 
-    `on_unstable` receives each key that was being replaced during every attempt to read it.
+    `on_unstable` receives each key that was being replaced during every attempt to read it. The
+    chunks of the values in `conflicts` are saved too.
     """
+    usage = PartUsage(source, conflicts)
     held: list[SavedRecord] = []
     parts: dict[bytes, SavedVersion] = {}
     async with aclosing(without_deleted_members(unmixed_records(source, on_unstable))) as records:
         async for record in records:
             if not record.collection and is_part_key(record.key):
+                if await usage.is_unused(record):
+                    continue
                 for version in saved_contents(record.versions).versions:
                     parts[record.key] = version._replace(value=b"")
             elif _manifests(record):

@@ -2,7 +2,7 @@
 
 Every write keeps its timestamp, write id and expiry, and the conflict log keeps its times. Replica
 placement and quorums are those of the target cluster. A backup of the restored data therefore
-equals the original. Expired values are skipped.
+equals the original. Expired values are skipped, and so are the parts that no manifest refers to.
 
 Nothing is written until every target keyspace is known to hold nothing but data of this snapshot.
 Segments are restored in the rounds that `resume` defines, so that an interrupted restore can
@@ -19,7 +19,7 @@ import itertools
 import shlex
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Protocol
 
 import kvclient
@@ -34,6 +34,7 @@ from kvnode.cli.backup.losses import end_losses
 from kvnode.cli.backup.missing import restore_missing
 from kvnode.cli.backup.resume import ForeignData, ResumePoint, find_resume_point, rounds_of
 from kvnode.cli.backup.segments import count_keys, keys_of
+from kvnode.cli.backup.used_parts import is_unused_part, used_cards
 from kvnode.cli.backup.value_limit import check_value_limit
 from kvnode.cli.cluster import config_file, target
 from kvnode.cli.cluster.generations import GenerationGuard
@@ -134,7 +135,11 @@ async def _restore_snapshot(
         target.check_cluster(client.topology.cluster_id, arguments)
         for _, name in spaces:
             guard.add(name)  # A flush would also remove the keys that a resumed restore skips.
-        done = [await _resume_point(client, folder, space, name) for space, name in spaces]
+        now_ms = await client.stored().now_ms()
+        cards = {name: await used_cards(folder, snapshot, space, now_ms) for space, name in spaces}
+        done = [
+            await _resume_point(client, folder, space, name, cards[name]) for space, name in spaces
+        ]
         restorer.was_complete = all(point.has_all_values for point in done)
         restorer.has_begun = True
         statuses = await asyncio.to_thread(statuses_of, client.topology)
@@ -151,7 +156,7 @@ async def _restore_snapshot(
                 store = client.keyspace(name).stored()
                 async with settings.limit_lifted(client, name, keep=keep):
                     await restorer.keyspace(
-                        space, store, shown, done=point.segments, has_ttl=has_ttl
+                        space, store, shown, done=point.segments, has_ttl=has_ttl, cards=cards[name]
                     )
             for name, lost in restorer.conflicts(snapshot, names):
                 await client.keyspace(name).stored().restore_conflicts(lost)
@@ -169,7 +174,11 @@ async def _restore_snapshot(
 
 
 async def _resume_point(
-    client: kvclient.AsyncClient, folder: BackupFolder, space: SavedKeyspace, name: str
+    client: kvclient.AsyncClient,
+    folder: BackupFolder,
+    space: SavedKeyspace,
+    name: str,
+    cards: Container[bytes] | None,
 ) -> ResumePoint:
     """Return how much of the backup the target keyspace already holds. Raises CommandError if it
     holds other data.
@@ -177,7 +186,7 @@ async def _resume_point(
     if name not in client.topology.keyspaces:
         return ResumePoint({}, has_all_values=False)
     try:
-        return await find_resume_point(folder, space, client.keyspace(name).stored().saved())
+        return await find_resume_point(folder, space, client.keyspace(name).stored().saved(), cards)
     except ForeignData as found:
         key = terminal.brief(found.key)
         why = f"is not empty: its key {key} holds data that is not in the backup. Restore"
@@ -237,6 +246,7 @@ class Restorer:
         *,
         done: Mapping[int, int],
         has_ttl: bool,
+        cards: Container[bytes] | None = None,
     ) -> None:
         """Write the keys of a keyspace.
 
@@ -247,6 +257,7 @@ class Restorer:
             done: The segments to skip, by position, each with its number of keys. Their headers
                 are written nevertheless, and are not in that number.
             has_ttl: Whether a node may apply a default TTL to values that have no expiry.
+            cards: The cards of the large values whose parts are written, or None for all.
         """
         self.skipped += sum(done.values())
         shown.file_done(sum(done.values()))
@@ -256,7 +267,7 @@ class Restorer:
             for position, key in records:
                 if is_saved_header(key.versions):
                     with_headers.add(position)
-                else:
+                elif not is_unused_part(key, cards):
                     yield _with_explicit_expiry(key) if has_ttl else key
 
         for positions in rounds:

@@ -23,13 +23,14 @@ import asyncio
 import hashlib
 import sqlite3
 import time
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Container, Iterator
 from contextlib import aclosing, closing
 from typing import NamedTuple
 
 from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace
 from kvnode.cli.backup.segments import count_keys, is_member, keys_of, packed
+from kvnode.cli.backup.used_parts import is_unused_part
 from kvnode.cli.errors import CommandError
 from kvnode.core.versions.saved import (
     SavedVersion,
@@ -80,7 +81,10 @@ class ResumePoint(NamedTuple):
 
 
 async def find_resume_point(
-    folder: BackupFolder, space: SavedKeyspace, present: AsyncGenerator[SavedRecord, None]
+    folder: BackupFolder,
+    space: SavedKeyspace,
+    present: AsyncGenerator[SavedRecord, None],
+    cards: Container[bytes] | None = None,
 ) -> ResumePoint:
     """Compare the target keyspace with the backup, and return what it already holds.
 
@@ -88,6 +92,7 @@ async def find_resume_point(
         folder: The backups.
         space: The keyspace to restore.
         present: The contents of the target keyspace.
+        cards: The cards of the large values whose parts are restored, or None for all.
 
     Raises:
         ForeignData: The target keyspace holds other data.
@@ -101,7 +106,7 @@ async def find_resume_point(
             with closing(sqlite3.connect("")) as database:
                 index = _VersionIndex(database)
                 for name in space.segments:
-                    index.add_segment(await asyncio.to_thread(folder.read, name))
+                    index.add_segment(await asyncio.to_thread(folder.read, name), cards)
                 while key is not None:
                     index.mark_present(key)
                     key = await anext(present, None)
@@ -127,10 +132,10 @@ class _VersionIndex:
             " touched_ms REAL, is_present INTEGER) WITHOUT ROWID"
         )
 
-    def add_segment(self, data: bytes) -> None:
+    def add_segment(self, data: bytes, cards: Container[bytes] | None) -> None:
         keys, segment = list(keys_of(data)), len(self._keys)
         rows = (
-            (identity, _content(one), _expires_s(key, one), one.is_deleted, segment)
+            (identity, _content(one), _expires_s(key, one, cards), one.is_deleted, segment)
             for key in keys
             for identity, one in _versions(key)
         )
@@ -214,8 +219,10 @@ def _versions(key: SavedRecord) -> Iterator[tuple[bytes, SavedVersion]]:
         yield _digest(packed(key._replace(versions=b"%d" % one.timestamp))), one
 
 
-def _expires_s(key: SavedRecord, one: SavedVersion) -> float | None:
+def _expires_s(key: SavedRecord, one: SavedVersion, cards: Container[bytes] | None) -> float | None:
     """Return from when a restore skips a version, in seconds since 1970, or None for never."""
+    if is_unused_part(key, cards):
+        return 0
     of_key = saved_contents(key.versions).key_expires_ms if is_member(key) else None
     return (one.expires_ms or of_key or 0) / 1_000 or None
 

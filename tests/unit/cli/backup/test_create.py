@@ -95,9 +95,11 @@ def record(key, value=b"v", expires_ms=0):
     return SavedRecord(b"", key, packed([SavedVersion(7, bytes(16), expires_ms, False, value)]))
 
 
-def save(folder, source, others=()):
+def save(folder, source, others=(), conflicts=None):
     return asyncio.run(
-        save_keyspace(BackupWriter(folder, ByteCounts(), Lines("saved", 0)), CARTS, source, others)
+        save_keyspace(
+            BackupWriter(folder, ByteCounts(), Lines("saved", 0)), CARTS, source, others, conflicts
+        )
     )
 
 
@@ -181,3 +183,34 @@ def test_a_value_whose_parts_are_removed_during_a_backup_is_saved_as_it_is_now(
     assert {key: one.value for key, one in latest.items() if not one.is_deleted} == values
     assert space.keys == (successor != "absent")
     assert capsys.readouterr().err == ""
+
+
+def upload(key):
+    """Return the manifest of a new large value, and its parts and card by their keys."""
+    manifest = uploads.manifest_of(2 * parts.PART_BYTES, parts.digest())
+    card = {manifest.card(key): parts.Card(count=manifest.count, key=key).encoded()}
+    return manifest.encoded(), dict.fromkeys(manifest.keys(key), b"part") | card
+
+
+def test_only_the_parts_of_current_values_and_of_the_conflict_log_are_saved(folder):
+    (manifest, current), (loser, lost), (_, replaced), (_, cut) = map(upload, [b"a"] * 3 + [b"b"])
+    needed = current | lost | {b"a": manifest}
+    values = replaced | cut | needed
+
+    async def conflicts():
+        sibling = kvclient.Sibling("n1:1", loser, 7, False, 0, has_won=False)
+        return [kvclient.Conflict("carts", b"a", (sibling,), {}, 5, "newest")]
+
+    source = Source([record(*each) for each in values.items()], values=values)
+    space = save(folder, source, conflicts=conflicts)
+
+    assert [each.key for each in keys_of(folder.read(*space.segments))] == [*needed]
+
+
+def test_an_upload_that_ends_during_the_scan_is_saved_whole(folder):
+    manifest, values = upload(b"a")
+    scan = [record(*each) for each in (values | {b"a": manifest}).items()]
+
+    space = save(folder, Source(scan, values=values))
+
+    assert {each.key for each in keys_of(folder.read(*space.segments))} == {*values, b"a"}

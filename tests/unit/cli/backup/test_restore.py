@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvclient import Conflict, KVError
+from kvclient import Conflict, KVError, Sibling
 from kvclient._calls.raw_keyspace import SavedRecord
 from kvclient._transport.unary import first_answer
 from kvnode.cli.backup.batches import requests_of, within_limit
@@ -17,6 +17,7 @@ from kvnode.cli.backup.folder import BackupFolder, Snapshot
 from kvnode.cli.backup.restore import Restorer, select_keyspaces
 from kvnode.cli.backup.resume import ForeignData, find_resume_point
 from kvnode.cli.backup.segments import packed
+from kvnode.cli.backup.used_parts import used_cards
 from kvnode.cli.errors import CommandError
 from kvnode.cli.progress import Lines
 from kvnode.core.versions import saved
@@ -24,6 +25,7 @@ from kvnode.core.versions.saved import SavedVersion
 from kvnode.runtime import uploads
 from kvproto.formats import parts
 from kvproto.formats.expiry import NEVER
+from kvproto.formats.reserved import LEASE_KEY_MARK
 from kvproto.transport.status import Code, Status, StreamEnded
 from tests.support.fakes.closing import NEVER_CLOSED
 from tests.unit.cli.backup.builders import space
@@ -90,17 +92,19 @@ def resume(folder, keyspace, present):
     return resume_point(folder, keyspace, present).segments
 
 
-def resume_point(folder, keyspace, present):
+def resume_point(folder, keyspace, present, cards=None):
     async def listing():
         for key in present:
             yield key
 
-    return asyncio.run(find_resume_point(folder, keyspace, listing()))
+    return asyncio.run(find_resume_point(folder, keyspace, listing(), cards))
 
 
-def restore(folder, keyspace, done, *, has_ttl=False):
+def restore(folder, keyspace, done, *, has_ttl=False, cards=None):
     store, shown = Store(), Lines("restored", 0)
-    asyncio.run(Restorer(folder).keyspace(keyspace, store, shown, done=done, has_ttl=has_ttl))
+    asyncio.run(
+        Restorer(folder).keyspace(keyspace, store, shown, done=done, has_ttl=has_ttl, cards=cards)
+    )
     return [key for request in store.taken for key in request]
 
 
@@ -166,6 +170,33 @@ def test_changes_that_nodes_make_to_large_values_do_not_prevent_resuming(folder)
     assert resume(folder, keyspace, present) == {}
     with pytest.raises(ForeignData):
         resume(folder, keyspace, [record(0, is_deleted=True, timestamp=9)._replace(key=part)])
+
+
+def test_only_parts_that_a_live_manifest_or_the_conflict_log_refers_to_are_restored(folder):
+    manifests = [uploads.manifest_of(2 * parts.PART_BYTES, parts.digest()) for _ in range(5)]
+    one, sibling, expired, loser, replaced = manifests
+
+    def parts_of(*several):
+        names = (name for each in several for name in (*each.keys(b"0"), each.card(b"0")))
+        return [record(0)._replace(key=name) for name in names]
+
+    versions = [
+        SavedVersion(7, bytes(16), expires_ms, False, manifest.encoded())
+        for manifest, expires_ms in ((one, 0), (sibling, 1 << 50), (expired, 5))
+    ]
+    lease = record(0)._replace(key=LEASE_KEY_MARK + bytes(24))
+    needed = [*parts_of(one, sibling, loser), lease, SavedRecord(b"", b"0", saved.packed(versions))]
+    keyspace = saved_space(folder, [parts_of(expired, replaced), needed])
+    lost = Sibling("n1:1", loser.encoded(), 7, False, 0, has_won=False)
+    log, _ = folder.add(encode_conflict(Conflict("carts", b"0", (lost,), {}, 5, "newest")).encode())
+    snapshot = Snapshot(name="1", cluster="c", cluster_id="", ended="", conflicts=(log,))
+
+    cards = asyncio.run(used_cards(folder, snapshot, keyspace, now_ms=10))
+
+    assert restore(folder, keyspace, {}, cards=cards) == needed
+    for present in (needed, needed + parts_of(replaced)):  # An earlier release wrote all parts.
+        assert resume_point(folder, keyspace, present, cards).has_all_values
+    assert not resume_point(folder, keyspace, needed[1:], cards).has_all_values
 
 
 def test_no_expiry_is_spelled_out_for_a_keyspace_with_a_ttl(folder):
