@@ -7,7 +7,7 @@ values.
 Invariants:
 - A manifest is written only after all of its parts are acknowledged.
 - A file that changes while it is read counts as failed, and is not partly stored.
-- The parts of a file that does not fit into the cluster are deleted again.
+- If a file fails or is interrupted before its manifest is sent, its parts are deleted again.
 - Every file is counted exactly once.
 - If the cluster becomes unreachable, the command gives up early instead of timing out on every
   file.
@@ -22,7 +22,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, Protocol, TypeVar
 
 import kvclient
@@ -42,6 +41,8 @@ SHOWN_MAX = 20
 GIVE_UP_AFTER = 100
 """The command stops after this many consecutive failures."""
 _SLOW_WRITE_S = CONCURRENCY_WINDOW_MS / 1_000
+_DISCARD_S = 5.0
+"""The longest time for deleting an upload's parts after an interrupt or a failed request."""
 
 FATAL = (kvclient.UnknownKeyspace, kvclient.Unauthenticated, kvclient.PermissionDenied)
 """Errors that end the command, because every other key would fail in the same way."""
@@ -318,8 +319,9 @@ class Loader(FileProcessor):
         sent: list[bytes] = []
 
         async def part(offset: int, name: bytes) -> None:
-            sent.append(name)
-            await self.in_slot(lambda: self._part(source, offset, name))
+            async with self._slots:
+                sent.append(name)
+                await self._part(source, offset, name)
 
         # Write the value's ownership record (card) before its chunks, so that nodes can find and
         # clean up the chunks if this write is never completed.
@@ -328,17 +330,33 @@ class Loader(FileProcessor):
         try:
             await self.each_part(manifest, key, part)
             source.check()
-        except (kvclient.StorageFull, Changed):
-            with suppress(kvclient.KVError):  # Nodes remove the rest, but only after a day.
-                for name in sent:
-                    await self.in_slot(partial(self.store.delete, name))
+            await self._slots.acquire()  # The manifest may have to wait behind other files.
+        except (Exception, asyncio.CancelledError) as error:
+            is_responsive = isinstance(error, kvclient.StorageFull | Changed)
+            await self._discard(sent, None if is_responsive else _DISCARD_S)
             raise
         began = time.monotonic()
-        await self.in_slot(lambda: self.store.put(key, manifest.encoded(), ttl=ttl))
+        try:
+            await self.store.put(key, manifest.encoded(), ttl=ttl)
+        finally:
+            self._slots.release()
         # A late retry can bring the manifest back after its first attempt has been overwritten,
         # and nodes have removed its parts.
         if time.monotonic() - began > _SLOW_WRITE_S and await self._is_gone(sent[0]):
             await self.in_parts(key, source, ttl)
+
+    async def _discard(self, parts: list[bytes], timeout_s: float | None) -> None:
+        """Try to delete parts. Their card stays, so that nodes remove any others after a day."""
+        waiting = iter(parts)
+
+        async def work() -> None:
+            for name in waiting:
+                async with self._slots:
+                    await self.store.delete(name)
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await asyncio.gather(*(work() for _ in range(self._jobs)), return_exceptions=True)
 
     async def _is_gone(self, part: bytes) -> bool:
         with suppress(kvclient.KVError):  # The user may lack the right to read.

@@ -66,13 +66,47 @@ def test_a_manifest_is_written_after_all_its_parts(folder: Path) -> None:
     assert card == parts.Card(count=3, key=b"sub/big")
 
 
-def test_the_parts_of_a_file_that_does_not_fit_are_deleted_again(folder: Path) -> None:
+def stored_parts(store: Memory) -> list[bytes]:
+    return [key for key in store.values if parts.is_part_key(key) and not parts.is_card_key(key)]
+
+
+@pytest.mark.parametrize("error", [kvclient.StorageFull, kvclient.Unavailable])
+def test_the_parts_of_a_file_that_fails_are_deleted_again(folder: Path, error) -> None:
     store = Memory()
-    store.failing, store.error = {(2).to_bytes(4)}, kvclient.StorageFull("no space")
+    store.failing, store.error = {(2).to_bytes(4)}, error("refused")
     assert worked(Loader, folder, store, jobs=1).count("failed") == 1
-    assert [
-        key for key in store.values if parts.is_part_key(key) and not parts.is_card_key(key)
-    ] == []
+    assert stored_parts(store) == []
+
+
+@pytest.mark.parametrize(
+    ("last", "is_stalled", "kept"),
+    [((2).to_bytes(4), False, 0), ((2).to_bytes(4), True, 3), (b"sub/big", False, 3)],
+    ids=["during the parts", "with stalled deletes", "during the manifest"],
+)
+def test_an_interrupt_deletes_the_parts_unless_their_manifest_was_sent(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, last: bytes, is_stalled: bool, kept: int
+) -> None:
+    class Interrupting(Memory):
+        async def put(self, key, value, /, *, ttl=None):
+            await super().put(key, value, ttl=ttl)
+            if key.endswith(last):
+                self.loading.cancel()
+                await asyncio.Event().wait()
+
+        async def delete(self, key, /):
+            if is_stalled:
+                await asyncio.Event().wait()
+            await super().delete(key)
+
+    async def run() -> None:
+        store.loading = asyncio.current_task()
+        await Loader(store, jobs=1, shown=Lines("x", 1)).run(walk(folder))
+
+    monkeypatch.setattr(files, "_DISCARD_S", 0.01 if is_stalled else 60)
+    store = Interrupting()
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(run())
+    assert len(stored_parts(store)) == kept
 
 
 def test_a_file_is_stored_again_if_its_parts_went_during_a_slow_write_of_its_manifest(
