@@ -88,6 +88,15 @@ class PartRemover(Service):
         self._retry_at.clear()
         self.runner.wake()
 
+    @property
+    def removable_bytes(self) -> int:
+        """The size of the values whose parts `hurry` is expected to remove."""
+        if not self._entries or not self._is_cluster_ready() or self._is_mixed():
+            return 0
+        return sum(
+            value.size for card, value in self._entries.items() if card not in self._retry_at
+        )
+
     def on_up(self, peer: NodeNumber) -> None:
         """Pause, because a peer that was stalled may be about to apply an old write."""
         self._paused_until = self.now + _TIMEOUT_US
@@ -103,12 +112,31 @@ class PartRemover(Service):
         while True:
             yield Until(lambda: self._entries)
             yield Sleep(max(self.now + _POLL_US, self._paused_until))
+            yield from self._forget_dropped()
             if not self._is_cluster_ready():
                 self.hurried.clear()
                 continue
             due = iter(self._due())
             while self.now >= self._paused_until and (some := [*islice(due, _VALUES_AT_ONCE)]):
                 yield Together([self._attempt(card, value) for card, value in some])
+
+    def _forget_dropped(self) -> Steps[None]:
+        """Forget the values of dropped and flushed keyspaces, which each node erases by itself."""
+        topology = self._replica.topology
+        dropped = iter([x for x in self._entries if topology.stored(keyspace_of(x)) is None])
+        while self.tick.has_disk_space and (some := [*islice(dropped, _LOAD_ENTRIES)]):
+            for card in some:
+                self._forget(card)
+            yield Sleep()
+
+    def _forget(self, card: StorageKey) -> None:
+        self._replica.replaced.forget(card, self._replica.batch)
+        self._retry_at.pop(card, None)
+        self.hurried.discard(card)
+
+    def _is_mixed(self) -> bool:
+        members = self._replica.topology.active_members
+        return bool(self._replica.peer_levels.lacking(FeatureLevel.PROMPT_PART_REMOVAL, members))
 
     def _is_cluster_ready(self) -> bool:
         members = self._replica.topology.active_members
@@ -118,8 +146,7 @@ class PartRemover(Service):
     def _due(self) -> list[tuple[StorageKey, ReplacedValue]]:
         replica, now_ms = self._replica, self.tick.wall_ms
         is_full = any(report.disk for report in replica.space.reports.values())
-        members = replica.topology.active_members
-        is_mixed = bool(replica.peer_levels.lacking(FeatureLevel.PROMPT_PART_REMOVAL, members))
+        is_mixed = self._is_mixed()
         due = []
         for card, value in self._entries.items():
             if is_full or card in self.hurried:
@@ -138,11 +165,10 @@ class PartRemover(Service):
             if (keyspace := self._replica.topology.stored(keyspace_of(card))) is not None:
                 yield from self._remove(keyspace, card, value)
             self._require_unchanged(card, value)
-            self._replica.replaced.forget(card, self._replica.batch)
-            self._retry_at.pop(card, None)
+            self._forget(card)
         except Postponed:
             self._retry_at[card] = self.now + 1_000 * self._limits.exchange_interval_ms
-        self.hurried.discard(card)
+            self.hurried.discard(card)
 
     def _require_unchanged(self, card: StorageKey, value: ReplacedValue) -> None:
         """Give up if the manifest has been stored and replaced again, which restarts the delay."""

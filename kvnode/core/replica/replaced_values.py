@@ -64,11 +64,6 @@ class ReplacedValues:
     def __init__(self) -> None:
         self.entries: dict[StorageKey, ReplacedValue] = {}
 
-    @property
-    def size(self) -> int:
-        """The bytes of the values. This node holds about as many bytes of their parts."""
-        return sum([value.size for value in self.entries.values()])
-
     def load(self, pairs: Iterable[tuple[bytes, bytes]]) -> None:
         """Take the stored entries."""
         for name, data in pairs:

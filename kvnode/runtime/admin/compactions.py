@@ -29,9 +29,8 @@ def reclaimable_bytes(node: Node, engine: RocksEngine | MemoryStore) -> int:
     """Return about how many bytes a compaction would free. A store in memory frees them at once."""
     if not isinstance(engine, RocksEngine):
         return 0
-    return min(
-        engine.size_bytes(), engine.compactor.garbage.reclaimable + node.replica.replaced.size
-    )
+    parts_bytes = node.background.part_remover.removable_bytes
+    return min(engine.size_bytes(), engine.compactor.garbage.reclaimable + parts_bytes)
 
 
 class CompactionCalls:

@@ -100,6 +100,7 @@ def test_parts_stay_while_a_replica_that_has_their_manifest_is_down(capfd):
         main(["compact", "n1", "--seeds", cluster.seeds])
         assert "2.0 MB of replaced large values remain" in capfd.readouterr().err
         assert removed_parts(cluster, ["n1", "n2"]) == 0
+        assert reclaimable(cluster) < _MB
 
         cluster.restart("n1")
         cluster.start("n3")
@@ -109,3 +110,16 @@ def test_parts_stay_while_a_replica_that_has_their_manifest_is_down(capfd):
         assert removed_parts(cluster) > 0
         with connect(cluster, "n3") as other:
             assert other.get("report") == value(1)
+
+
+def test_a_backup_leaves_out_the_parts_of_replaced_values(tmp_path, capfd):
+    with Cluster(1) as cluster, connect(cluster) as cache:
+        for number in range(5):
+            cache.set("report", value(number))
+
+        assert main(["backup", str(tmp_path), "--seeds", cluster.seeds]) == 0
+
+        assert " 2.0 MB written" in capfd.readouterr().out
+        assert main(["restore", str(tmp_path), "--into", "copy", "--seeds", cluster.seeds]) == 0
+        with cluster.client() as db:
+            assert db.keyspace("copy").get("report") == value(4)

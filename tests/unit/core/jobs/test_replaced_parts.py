@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from kvnode.core.jobs.reaping.cleanup import grace_ms
+from kvnode.core.ring.changes import FlushKeyspaces, changed
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.writes.put import Delete, Put
@@ -35,7 +36,12 @@ def hurry(cluster):
 
 
 def pending(cluster):
-    return [cluster[number].replica.replaced.size for number in cluster.running]
+    entries = (cluster[number].replica.replaced.entries for number in cluster.running)
+    return [sum(value.size for value in each.values()) for each in entries]
+
+
+def removable(cluster):
+    return cluster[1].node.background.part_remover.removable_bytes
 
 
 @pytest.mark.parametrize("end", ["delete", "small value", "large value", "expiry"])
@@ -52,6 +58,7 @@ def test_parts_are_removed_after_the_delay_however_the_value_ends(end):
     cluster.advance(DELAY_S - 1)
     assert stored_parts(cluster) == before
     assert pending(cluster) == [8_000] * 3
+    assert removable(cluster) == 8_000
     cluster.advance(DELAY_S)
     assert stored_parts(cluster) == (WHOLE if end == "large value" else GONE)
     assert pending(cluster) == [0] * 3
@@ -120,11 +127,23 @@ def test_parts_stay_while_a_node_is_down_and_go_after_all_nodes_have_restarted()
     hurry(cluster)
     cluster.advance(2 * DELAY_S)
     assert stored_parts(cluster) == [9, 9]
+    assert removable(cluster) == 0
     assert not cluster[1].node.background.part_remover.hurried
     for number in (1, 2, 3):
         cluster.restart(number)
     cluster.advance(DELAY_S / 2)
     assert stored_parts(cluster) == GONE
+
+
+def test_the_values_of_a_flushed_keyspace_are_forgotten_while_a_node_is_down():
+    cluster, _ = with_large_value()
+    cluster.stop(3)
+    write(cluster, Delete(), KEY)
+    cluster.advance(DELAY_S)
+    assert pending(cluster) == [8_000] * 2
+    cluster.install(changed(cluster.topology, [FlushKeyspaces(("default",))], b"flush"), 1, 2)
+    cluster.advance(2)
+    assert pending(cluster) == [0] * 2
 
 
 def test_a_manifest_that_only_a_hint_holds_keeps_its_parts():
@@ -159,7 +178,7 @@ def test_parts_stay_during_an_upgrade_until_space_is_needed():
         cluster[number].replica.peer_levels.record(3, FeatureLevel.V0_7)
     write(cluster, Delete(), KEY)
     cluster.advance(2 * DELAY_S)
-    assert stored_parts(cluster) == WHOLE
+    assert (stored_parts(cluster), removable(cluster)) == (WHOLE, 0)
     hurry(cluster)
     cluster.advance(2)
     assert stored_parts(cluster) == GONE
