@@ -175,7 +175,14 @@ def pieces_of(get: Operation, topology: Topology) -> Iterator[Step] | None:
         KVError: The get failed.
     """
     stored = value_of(get)
-    return None if stored is None else pieces(ReadParameters.by(get, topology), stored)
+    return None if stored is None else _streamed(ReadParameters.by(get, topology), stored)
+
+
+def _streamed(read: ReadParameters, stored: bytes) -> Iterator[Step]:
+    try:
+        yield from pieces(read, stored)
+    except _Replaced as replaced:
+        raise Unavailable(*replaced.args) from None
 
 
 def pieces(read: ReadParameters, stored: bytes, *, most: int | None = None) -> Iterator[Step]:

@@ -162,8 +162,9 @@ def test_a_value_replaced_during_a_get_is_read_again(
     cluster.script(replace)
     pieces = db.get_pieces("big")
     assert pieces is not None
-    with pytest.raises(kvclient.Unavailable, match="replaced while it was being read"):
+    with pytest.raises(kvclient.Unavailable, match="replaced while it was being read") as caught:
         list(pieces)
+    assert caught.type is kvclient.Unavailable
     last = list(store(cluster, b"big", VALUE).keys(b"big"))[-1]
     assert db.get("big") == new
 
