@@ -27,8 +27,9 @@ from kvnode.core.base.batch import Family
 from kvnode.storage.compaction_policy import free_bytes, is_compaction_due
 from kvnode.storage.compaction_run import EVERYTHING, CompactionRun
 from kvnode.storage.garbage import Garbage
-from kvnode.storage.layout import CompactableStore, table_total, total
+from kvnode.storage.layout import CompactableStore, Layout, table_total, total
 from kvnode.storage.port import StorageError
+from kvnode.storage.tuning import Tuning
 
 RANGE_POLLS = 3
 """The polls for which a deleted range waits, because rebalancing deletes many in a row."""
@@ -37,6 +38,8 @@ _RANGES_MAX = 1_024
 _PAUSE_PER_RUN, _PAUSE_MOST_S = 3, 30.0
 """The pause after a compaction is a multiple of its duration, up to a limit."""
 _PAUSE_AFTER_FAILURE_S = 60.0
+_AMPLE_MERGES = 16
+"""Free space for this many merges is enough even if level 0 has grown until writes stall."""
 _BLOB_GARBAGE = "live-blob-file-garbage-size"
 
 log = logging.getLogger(__name__)
@@ -57,8 +60,10 @@ class CompactionProgress:
 class Compactor:
     """Starts and stops the forced compactions of one store. Any thread may call its methods."""
 
-    def __init__(self, store: CompactableStore, path: Path, *, step_bytes: int) -> None:
-        self._store, self._path, self._step_bytes = store, path, step_bytes
+    def __init__(self, store: CompactableStore, path: Path, tuning: Tuning) -> None:
+        self._store, self._path, self._tuning = store, path, tuning
+        self._merges: dict[Family, tuple[int, int]] = {}
+        """For each column family, a version of its files and the size of its largest merge."""
         self.garbage = Garbage(path)
         self.deleted = deque[tuple[Family, bytes, bytes]]()
         """The ranges that were deleted since the last poll. The store appends to this."""
@@ -102,6 +107,19 @@ class Compactor:
             if is_due or self._ranges_waited >= RANGE_POLLS:
                 self._start(is_full=is_due)
 
+    def working_space(self, free: int) -> int:
+        """Return the disk space that a flush and a compaction of the stored data can need at once.
+
+        This covers RocksDB's own compactions, and the smallest step of a forced one, which also
+        rewrites one blob file. Listing the tables takes long in a large store, so the result is 0
+        if `free`, the free space beyond the reserve, is ample.
+        """
+        store, tuning = self._store, self._tuning
+        if free > _AMPLE_MERGES * tuning.merge:
+            return 0
+        merge = max(map(self._largest_merge, store.families), default=0)
+        return total(store, "size-all-mem-tables") + merge + tuning.file
+
     def request(self) -> None:
         """Compact the whole store now, or as soon as the running compaction has ended."""
         with self._lock:
@@ -126,6 +144,16 @@ class Compactor:
         if self._thread is not None:
             self._thread.join()
 
+    def _largest_merge(self, family: Family) -> int:
+        store = self._store
+        version = store.int_property(family, "current-super-version-number")
+        known, size = self._merges.get(family, (None, 0))
+        if known != version:
+            usual = min(self._tuning.merge, store.int_property(family, "live-sst-files-size"))
+            size = max(usual, Layout(store, family).level_0_merge())
+            self._merges[family] = version, size
+        return size
+
     def _take_deleted(self) -> None:
         if not self._has_polled:  # Ranges may have been deleted just before a restart.
             self._has_polled = True
@@ -144,7 +172,7 @@ class Compactor:
         if self._is_requested:
             self.garbage.measure(self._store)
         run = self._run = CompactionRun(
-            self._store, self._path, None if is_full else self._ranges, self._step_bytes
+            self._store, self._path, None if is_full else self._ranges, self._tuning
         )
         ranges, self._ranges, self._ranges_waited = self._ranges, {}, 0
         if self._is_requested:

@@ -7,7 +7,8 @@ have garbage, oldest first, a few at a time. Reads and writes go on meanwhile.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple, TypeAlias
 
@@ -15,6 +16,7 @@ from kvnode.core.base.batch import Family
 from kvnode.storage.compaction_policy import free_bytes
 from kvnode.storage.layout import BlobFile, CompactableStore, Layout, total
 from kvnode.storage.port import BEHIND_ALL, StorageError, StorageFull
+from kvnode.storage.tuning import Tuning
 
 Ranges: TypeAlias = Sequence[tuple[bytes, bytes]]
 """Key ranges, each as (start, end)."""
@@ -23,6 +25,8 @@ _GARBAGE_LEFT = 1 / 64
 """The newest blob files are not rewritten if together they have at most this share of garbage."""
 _BLOBS_PER_TABLE_BYTE = 4
 """Each group of blob files costs a rewrite of all tables, so a group should be much larger."""
+_BUSY_S = 0.1
+"""The pause between checks of whether RocksDB's own work has ended."""
 
 
 class _Slice(NamedTuple):
@@ -41,13 +45,10 @@ class CompactionRun:
         store: CompactableStore,
         path: Path,
         ranges: Mapping[Family, Ranges] | None,
-        step_bytes: int,
+        tuning: Tuning,
     ) -> None:
-        """Prepare to compact the given ranges, or the whole store if `ranges` is None.
-
-        `step_bytes` is `Tuning.compaction`.
-        """
-        self._step_bytes = step_bytes
+        """Prepare to compact the given ranges, or the whole store if `ranges` is None."""
+        self._step_bytes, self._merge_bytes = tuning.compaction, tuning.merge
         self._store, self._path, self._ranges = store, path, ranges
         self.is_full = ranges is None
         self.is_stopped = False
@@ -63,7 +64,7 @@ class CompactionRun:
             StorageError: RocksDB failed, or the run was stopped.
         """
         store = self._store
-        self._require_space(0)
+        self._require_space(lambda: 0)
         store.compact(Family.RECORDS, None, b"")  # This flushes all column families together.
         ranges = self._ranges or dict.fromkeys(store.families, (EVERYTHING,))
         steps = [(family, one) for family in ranges for one in self._slices(family, ranges[family])]
@@ -102,7 +103,7 @@ class CompactionRun:
         try:
             while files:
                 tables = self._store.int_property(family, "live-sst-files-size")
-                free = free_bytes(self._path) - min(self._step_bytes, tables)
+                free = free_bytes(self._path) - min(self._merge_bytes, tables)
                 most = min(free // 2, max(self._step_bytes, _BLOBS_PER_TABLE_BYTE * tables))
                 count = 1
                 size = _live(files[:1])
@@ -132,18 +133,34 @@ class CompactionRun:
 
     def _compact(self, family: Family, keys: _Slice, *, blob_bytes: int = 0) -> None:
         store = self._store
-        tables = min(self._step_bytes, store.int_property(family, "live-sst-files-size"))
-        tables = max(tables, Layout(store, family).largest_merge(keys.first, keys.last))
-        self._require_space(tables + blob_bytes)
+
+        def written() -> int:
+            usual = min(self._merge_bytes, store.int_property(family, "live-sst-files-size"))
+            largest = Layout(store, family).largest_merge(keys.first, keys.last)
+            return max(usual, largest) + blob_bytes
+
+        self._require_space(written)
         store.compact(family, keys.first, keys.last)
 
-    def _require_space(self, size: int) -> None:
-        """Raise unless a step may write this much and flush. A failed write stops the node."""
-        if self.is_stopped:
-            raise StorageError("the store is closing")
-        size += total(self._store, "size-all-mem-tables")
-        if size > (free := free_bytes(self._path)):
-            raise StorageFull(f"the next step needs {size:,} bytes, but only {free:,} are free")
+    def _require_space(self, written: Callable[[], int]) -> None:
+        """Raise unless a step may write this much and flush. A failed write stops the node.
+
+        If space is short, wait for RocksDB's own work, which holds space until it ends.
+        """
+        store = self._store
+        while not self.is_stopped:
+            was_busy = self._is_busy()
+            size, free = written() + total(store, "size-all-mem-tables"), free_bytes(self._path)
+            if size <= free:
+                return
+            if not (was_busy or self._is_busy()):
+                raise StorageFull(f"the next step needs {size:,} bytes, but only {free:,} are free")
+            time.sleep(_BUSY_S)
+        raise StorageError("the store is closing")
+
+    def _is_busy(self) -> bool:
+        names = ("num-running-flushes", "num-running-compactions")  # Both cover all families.
+        return any(self._store.int_property(Family.RECORDS, name) for name in names)
 
 
 def _live(files: Sequence[BlobFile]) -> int:

@@ -7,8 +7,9 @@ Invariants, in addition to those of kvnode.storage.port:
   accepts no more writes or syncs. The kernel does not retry the pages that it dropped, so a later
   sync could falsely succeed (Rebello et al., "Can Applications Recover from fsync Failures?", ATC
   2020).
-- Below half of the free-space watermark, a write is rejected before RocksDB sees it, because a
-  really full disk blocks RocksDB's writes until it is reopened.
+- A write is rejected before RocksDB sees it if the free space is below half of `min_free_bytes`, or
+  below what flushes and compactions can need, because a really full disk blocks RocksDB's writes
+  until it is reopened. The store is full earlier by half of `min_free_bytes`, which deletes may use.
 - A torn end of the log is dropped silently, because nothing in it was acknowledged. Corruption
   before the end is corrected (kvnode.storage.log_repair), or else reported in `damage`, at every
   opening until it is cleared.
@@ -30,6 +31,7 @@ from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.constants import MIN_FREE_BYTES
 from kvnode.storage.chunks import ChunkedStore
 from kvnode.storage.compaction import Compactor
+from kvnode.storage.compaction_policy import disk_bytes
 from kvnode.storage.damage import forget_damage, known_damage
 from kvnode.storage.durable import empty_drive
 from kvnode.storage.heads import Heads
@@ -159,8 +161,9 @@ class RocksEngine(RocksReader):
         self.delay_read: Callable[[], None] | None = None
         """An injected fault. While it is set, every record is cold, and `warm` calls it first."""
         self._path = path
-        self._watermark = _sensible_watermark(path, min_free_bytes)
-        self._free = _free_bytes(path)
+        self._min_free = _capped_min_free(path, min_free_bytes)
+        self._free = self._watermark = self._exhausted_at = 0
+        self._measure_free()
         self._journal = sync_journal
         self._tidied_at = time.monotonic()
         self._cold_calls = 0
@@ -185,23 +188,18 @@ class RocksEngine(RocksReader):
 
     @property
     def is_full(self) -> bool:
-        """Whether free disk space was below the configured minimum (watermark) at the last
-        check.
-        """
+        """Whether free disk space was below `reserve_bytes` (the watermark) at the last check."""
         return self._free < self._watermark and self._measure_free() < self._watermark
 
     @property
     def is_exhausted(self) -> bool:
-        """Whether free disk space was below half the configured minimum, so that all writes
-        fail.
-        """
-        reserve = self._watermark // 2
-        return self._free < reserve and self._measure_free() < reserve
+        """Whether free disk space was so low at the last check that all writes fail."""
+        return self._free < self._exhausted_at and self._measure_free() < self._exhausted_at
 
     @property
     def reserve_used(self) -> float:
         """The fraction of the space between full and exhausted that was used at the last check."""
-        return max(0, self._watermark - self._free) / max(1, self._watermark // 2)
+        return max(0, self._watermark - self._free) / max(1, self._min_free // 2)
 
     def cold(self, family: Family, keys: Sequence[bytes]) -> list[bytes]:
         """Return those of `keys` that may need a disk read; see `Engine.cold`."""
@@ -290,7 +288,7 @@ class RocksEngine(RocksReader):
         if self.is_exhausted:
             raise StorageFull(
                 f"the disk is full: {self._free} bytes are free, and kvnode keeps "
-                f"{self._watermark // 2} bytes in reserve"
+                f"{self._exhausted_at} bytes in reserve"
             )
         # Update these first, because a write that fails may still have been applied.
         self._peeked = {}
@@ -335,7 +333,7 @@ class RocksEngine(RocksReader):
     def tidy(self) -> None:
         """Update the free space and, every few seconds, reclaim unused space."""
         with suppress(OSError):
-            self._free = _free_bytes(self._path)
+            self._measure_free()
         if self._store is None or time.monotonic() - self._tidied_at <= _TIDY_EVERY_S:
             return
         self._tidied_at = time.monotonic()
@@ -348,7 +346,8 @@ class RocksEngine(RocksReader):
 
     def end_start(self, min_free_bytes: int) -> None:
         """Leave startup mode: enforce the free-space watermark, and raise on write stalls."""
-        self._watermark = _sensible_watermark(self._path, min_free_bytes)
+        self._min_free = _capped_min_free(self._path, min_free_bytes)
+        self._measure_free()
         self._is_start = False
 
     def forget_damage(self) -> None:
@@ -395,9 +394,15 @@ class RocksEngine(RocksReader):
             return [_get_one(store, Family.RECORDS, key) for key in keys]
 
     def _measure_free(self) -> int:
-        """Measure the free space again. Nothing else notices freed space while writes fail."""
-        self._free = _free_bytes(self._path)
-        return self._free
+        """Update the free space and its limits, and return the free space.
+
+        Nothing else notices freed space while writes fail.
+        """
+        free, least = _free_bytes(self._path), self._min_free // 2
+        if self._min_free and (store := self._store) is not None:
+            least = max(least, store.compactor.working_space(free - self._min_free))
+        self._free, self._exhausted_at, self._watermark = free, least, least + self._min_free // 2
+        return free
 
 
 def _has_no_records(store: ChunkedStore) -> bool:
@@ -420,8 +425,9 @@ def open_engine(
 
     Args:
         path: The store's directory.
-        tuning: RocksDB's memory and disk limits.
-        min_free_bytes: The free-space watermark, capped at a quarter of the disk.
+        tuning: RocksDB's memory and disk limits. The default fits the size of the disk.
+        min_free_bytes: The lowest free-space watermark, capped at a quarter of the disk. With 0, no
+            space is reserved.
         is_start: Startup mode, which lasts until `end_start`. Writes may use the reserved space,
             and they wait out a write stall, such as follows a kill under load.
         sync_journal: For power-failure tests, a file that gets a line "file length" for each log
@@ -431,7 +437,9 @@ def open_engine(
         StorageDamaged: A file other than the log is damaged.
         StorageLocked: Another process has the store open.
     """
-    store, damage = _open_tolerantly(path, tuning=tuning or Tuning(), read_only=False)
+    if tuning is None:
+        tuning = Tuning().fit(disk_bytes(next(filter(Path.exists, (path, *path.parents)))))
+    store, damage = _open_tolerantly(path, tuning=tuning, read_only=False)
     return RocksEngine(
         store,
         path,
@@ -499,6 +507,6 @@ def _free_bytes(path: Path) -> int:
     return space.f_bavail * space.f_frsize
 
 
-def _sensible_watermark(path: Path, min_free_bytes: int) -> int:
+def _capped_min_free(path: Path, min_free_bytes: int) -> int:
     space = os.statvfs(path)
     return min(min_free_bytes, space.f_blocks * space.f_frsize // 4)

@@ -74,6 +74,10 @@ class Layout:
         """Return the tables of the last level, in key order."""
         return _tables(self._levels[-1])
 
+    def level_0_merge(self) -> int:
+        """Return the bytes of level 0 and of the base level, which RocksDB compacts at once."""
+        return sum(one.size for one in _tables(self._levels[0] + self._levels[self._base]))
+
     def largest_merge(self, first: bytes, last: bytes) -> int:
         """Return the most bytes that compacting these keys must rewrite at once.
 
@@ -81,7 +85,7 @@ class Layout:
         Either takes along all tables of the next level that it overlaps, whatever the keys.
         """
         newest, *levels = map(_tables, self._levels)
-        sizes = [sum(one.size for one in (*newest, *levels[self._base - 1]))] if newest else []
+        sizes = [self.level_0_merge()] if newest else []
         for upper, lower in pairwise([*filter(None, levels), []]):
             firsts, lasts = [one.first for one in lower], [one.last for one in lower]
             before = [0, *accumulate(one.size for one in lower)]

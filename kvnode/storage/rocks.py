@@ -139,9 +139,10 @@ def _options(tuning: Tuning, cache: rocksdict.Cache) -> rocksdict.Options:
     options.set_compression_type(rocksdict.DBCompressionType.lz4())
     options.set_level_compaction_dynamic_level_bytes(True)
     options.set_write_buffer_size(tuning.write_buffer)
-    # Keep RocksDB's default ratios, so that compaction space scales with the write buffer.
-    options.set_target_file_size_base(2 * tuning.write_buffer)
-    options.set_max_bytes_for_level_base(8 * tuning.write_buffer)
+    options.set_target_file_size_base(tuning.file)
+    # Keys begin with a hash, so all of level 0 is compacted with all of the base level at once.
+    options.set_level_zero_file_num_compaction_trigger(tuning.compact_at_files)
+    options.set_max_bytes_for_level_base(tuning.base_level)
     options.set_max_compaction_bytes(tuning.compaction)
     # A delete frees no space until it is compacted with the data that it deletes.
     options.add_compact_on_deletion_collector_factory(0, 0, _DELETED_FROM)
@@ -161,7 +162,7 @@ def _options(tuning: Tuning, cache: rocksdict.Cache) -> rocksdict.Options:
     # read a large value too, and every compaction would rewrite it.
     options.set_enable_blob_files(True)
     options.set_min_blob_size(BLOB_BYTES)
-    options.set_blob_file_size(2 * tuning.write_buffer)
+    options.set_blob_file_size(tuning.file)
     options.set_blob_compression_type(rocksdict.DBCompressionType.lz4())
     # Blob garbage collection would make every compaction, however small, rewrite the oldest blob
     # files. Only a forced compaction turns it on, and RocksDB then starts none by itself.
@@ -170,6 +171,7 @@ def _options(tuning: Tuning, cache: rocksdict.Cache) -> rocksdict.Options:
     options.set_max_open_files(tuning.open_files)
     # Each of the default 64 shards would close files on its own, long before the limit is reached.
     options.set_table_cache_num_shard_bits(0)
+    # One flush and one compaction run at a time, which `Compactor.working_space` relies on.
     options.set_max_background_jobs(2)
     options.set_bytes_per_sync(_MIB)
     options.set_max_log_file_size(tuning.info_log_file)
@@ -228,7 +230,7 @@ class RocksStore:
         self._handles = [self._db.get_column_family_handle(name) for name in columns]
         self.has_chunks = _CHUNKS in columns
         """Whether the store has the `CHUNKS` column family."""
-        self.compactor = Compactor(self, path, step_bytes=tuning.compaction)
+        self.compactor = Compactor(self, path, tuning)
         self._ahead = 0 if is_salvage else _AHEAD_BYTES  # the next blocks may be unreadable
         self._write_options = rocksdict.WriteOptions()
         # A stalled write raises instead of waiting, because it would wait with the GIL held.

@@ -10,10 +10,10 @@ _OPEN_FILES_MAX = 16_384
 _BUFFERS_A_DISK, _BUFFER_LEAST = 64, 4 * _MIB
 """A write buffer (memtable) is limited to 1/64 of the disk, but is at least 4 MiB.
 
-Compacting level 0 temporarily needs the disk space of about ten buffers. A buffer below the minimum
-would be full after a few large values, and stall writes.
+A buffer below the minimum would be full after a few large values, and stall writes.
 """
 _COMPACTIONS_A_DISK = 16
+_INFO_LOGS_A_DISK = 128
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,7 +31,7 @@ class Tuning:
     log_total: int = 128 * _MIB
     """The total size of the write-ahead logs. Above it, the oldest memtable is flushed."""
     compaction: int = 256 * _MIB
-    """The most that one compaction below level 0 rewrites, and so the extra space that it needs.
+    """The size at which RocksDB stops adding tables to a compaction below level 0.
 
     RocksDB ends each table before it overlaps more than this of the next level. A small table of
     deletes could otherwise span all keys, and be compacted with the whole store at once.
@@ -47,6 +47,30 @@ class Tuning:
     def memory(self) -> int:
         """The memory that a store uses with full buffers and cache, whatever its size."""
         return self.write_buffers_total + self.block_cache
+
+    @property
+    def file(self) -> int:
+        """The size of a table below level 0, and of a blob file."""
+        return min(2 * self.write_buffer, self.compaction // 4)
+
+    @property
+    def base_level(self) -> int:
+        """The largest target size of the level into which level 0 is compacted."""
+        return min(8 * self.write_buffer, self.compaction)
+
+    @property
+    def compact_at_files(self) -> int:
+        """The number of level-0 files at which RocksDB compacts them."""
+        return max(1, min(4, self.compaction // self.write_buffer))
+
+    @property
+    def merge(self) -> int:
+        """The most that a compaction rewrites at once, unless compactions have fallen behind.
+
+        Level 0 and the base level each hold up to `compaction` bytes. In other levels, the table
+        with which a compaction reaches that limit can overlap as much again.
+        """
+        return 2 * self.compaction
 
     def for_file_limit(self, limit: int) -> Tuning:
         """Return these settings with a quarter of a process's limit on open files, if that is more.
@@ -66,4 +90,5 @@ class Tuning:
             write_buffers_total=int(self.write_buffers_total * share),
             log_total=int(self.log_total * share),
             compaction=min(self.compaction, disk_bytes // _COMPACTIONS_A_DISK),
+            info_log_file=min(self.info_log_file, disk_bytes // _INFO_LOGS_A_DISK),
         )
