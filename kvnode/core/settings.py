@@ -539,7 +539,7 @@ class Limits:
         high=1 << 44,
         doc="A node refuses puts when its disk has less free space than this, and deletes "
         "when it has less than half as much. Compaction needs the reserve. It is capped "
-        "at a quarter of the disk.",
+        "at a quarter of the disk. Both limits rise if compactions can need more than that half.",
     )
     block_cache_bytes: int = _limit(
         64 << 20,
