@@ -360,7 +360,8 @@ def test_startup_may_use_the_reserved_space(tmp_path: Path) -> None:
 @pytest.mark.root
 def test_really_full_disk_fences_the_engine_until_it_is_reopened(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk", 16) as disk:
-        engine = open_engine(disk / "store", min_free_bytes=0)
+        # The buffers are larger than the disk, so the log fills it before any flush.
+        engine = open_engine(disk / "store", tuning=Tuning(), min_free_bytes=0)
         written = 0
         with pytest.raises(StorageFull, match="No space left"):
             while written < 100:
