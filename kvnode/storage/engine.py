@@ -162,7 +162,7 @@ class RocksEngine(RocksReader):
         """An injected fault. While it is set, every record is cold, and `warm` calls it first."""
         self._path = path
         self._min_free = _capped_min_free(path, min_free_bytes)
-        self._free = self._watermark = self._exhausted_at = 0
+        self._free = self._most_free = self._watermark = self._exhausted_at = 0
         self._measure_free()
         self._journal = sync_journal
         self._tidied_at = time.monotonic()
@@ -398,10 +398,14 @@ class RocksEngine(RocksReader):
 
         Nothing else notices freed space while writes fail.
         """
-        free, least = _free_bytes(self._path), self._min_free // 2
+        free, half = _free_bytes(self._path), self._min_free // 2
+        working = half
         if self._min_free and (store := self._store) is not None:
-            least = max(least, store.compactor.working_space(free - self._min_free))
-        self._free, self._exhausted_at, self._watermark = free, least, least + self._min_free // 2
+            working = max(half, store.compactor.working_space(free - self._min_free))
+        self._free, self._most_free = free, max(free, self._most_free)
+        self._watermark = working + half
+        # Deletes are the way out for a store that was opened with less than its reserve.
+        self._exhausted_at = max(half, min(working, self._most_free - half))
         return free
 
 

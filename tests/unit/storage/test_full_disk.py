@@ -10,6 +10,7 @@ from random import Random
 import pytest
 
 from kvnode.core.base.batch import Family, WriteBatch
+from kvnode.storage.compaction_policy import free_bytes
 from kvnode.storage.engine import RocksEngine, open_engine
 from kvnode.storage.port import StorageFull
 from tests.support.stores import small_disk, wait_until
@@ -60,6 +61,18 @@ def test_writes_are_refused_before_level_0_outgrows_the_free_space(tmp_path, min
         store.set_options(Family.RECORDS, {"disable_auto_compactions": "false"})
         _compact(engine)
         assert not engine.is_full
+
+
+def test_a_store_that_is_opened_with_less_than_its_reserve_accepts_deletes(tmp_path):
+    """An earlier release reserved only `min_free_bytes`."""
+    with small_disk(tmp_path / "disk", 100) as disk:
+        with closing(open_engine(disk / "store")) as engine:
+            names = _fill(engine, 1_200)
+            _compact(engine)
+        (disk / "filler").write_bytes(bytes(free_bytes(disk) - (10 << 20)))
+        with closing(open_engine(disk / "store", min_free_bytes=10 << 20)) as engine:
+            assert engine.is_full
+            assert not _delete(engine, names[:1_000], 1_200)
 
 
 @contextmanager
