@@ -9,7 +9,8 @@ Invariants, in addition to those of kvnode.storage.port:
   2020).
 - A write is rejected before RocksDB sees it if the free space is below half of `min_free_bytes`, or
   below what flushes and compactions can need, because a really full disk blocks RocksDB's writes
-  until it is reopened. The store is full earlier by half of `min_free_bytes`, left for deletes.
+  until it is reopened. The store is full earlier by half of `min_free_bytes`, left for deletes. A
+  store that is opened with less than that reserve may use the compactions' space for deletes.
 - A torn end of the log is dropped silently, because nothing in it was acknowledged. Corruption
   before the end is corrected (kvnode.storage.log_repair), or else reported in `damage`, at every
   opening until it is cleared.

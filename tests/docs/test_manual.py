@@ -93,7 +93,7 @@ def test_each_figure_of_the_readme_is_one_cell_of_the_linked_results_and_names_i
         assert ("native" in row.get("load generator", "")) == ("native" in link)
         columns = []
         for store, figure in (("kvnode", row["kvnode"]), (peer, row[heading])):
-            is_failure = row["measurement"].startswith("[failed")
+            is_failure = row["measurement"].startswith(("[failed", "[jobs queued twice"))
             assert re.fullmatch(r"[\d,]+ of [\d,]+" if is_failure else r"[\d,]+(\.\d+)?", figure)
             results = [each for each in rows_of(sections[link]) if each["store"] == store]
             columns.append({name for each in results for name in each if each[name] == figure})
