@@ -141,12 +141,19 @@ def interrupt_restore(cluster, folder, snapshot):
         with suppress(OSError):  # It has no reader yet.
             return os.open(segment, os.O_WRONLY | os.O_NONBLOCK)
 
-    with finished(start(cluster, "restore", folder)) as process:
-        pipe = until(open_pipe, within_s=180)
-        process.send_signal(signal.SIGINT)
+    def feed(pipe):
         os.set_blocking(pipe, True)
         with suppress(BrokenPipeError), os.fdopen(pipe, "wb") as file:
             file.write(content)
+
+    with finished(start(cluster, "restore", folder)) as process:
+        pipe = until(open_pipe, within_s=180)  # The first pass only looks for large values.
+        segment.unlink()
+        os.mkfifo(segment)
+        feed(pipe)
+        pipe = until(open_pipe, within_s=180)
+        process.send_signal(signal.SIGINT)
+        feed(pipe)
         output, _ = process.communicate(timeout=60)
     segment.unlink()
     segment.write_bytes(content)

@@ -30,7 +30,7 @@ from kvnode.redis.state.session import node_session
 from kvnode.redis.typed.lists.procedures import list_give_back, list_pop
 from kvnode.redis.values.stored import store
 from kvnode.runtime import clock
-from kvnode.runtime.clients.requests import Write
+from kvnode.runtime.clients.requests import Read, Write
 from tests.support.clients.resp import Error
 from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.unit.redis.builders import PATIENT, RedisSite, fails
@@ -505,8 +505,16 @@ async def test_a_large_value_of_which_only_some_parts_fit_is_refused(monkeypatch
         stored = await site.execute(parts[0])
         await FullDisk(site, monkeypatch).set(True)
         refused = await site.execute(parts[1])
+
+        def remaining_steps():
+            results = [stored, *[refused] * (len(parts) - 1)]
+            while True:
+                results = yield steps.send(results)
+
         with pytest.raises(CommandError, match=r"^OOM "):
-            steps.send([stored, *[refused] * (len(parts) - 1)])
+            await site.run_steps(remaining_steps())
+        for write in (card[0], parts[0]):
+            assert (await site.execute(Read("default", write.key))).value is None
 
 
 async def test_an_item_returns_to_a_full_keyspace(monkeypatch):

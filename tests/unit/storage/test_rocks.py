@@ -148,7 +148,12 @@ def test_space_of_overwritten_large_records_is_reclaimed(store: RocksStore, path
         for number in range(30):
             _write_large(store, b"replaced %d" % (number % 5))
         store.tidy()
-    wait_until(lambda: _large_bytes(path) < 3 * 65 * BLOB_BYTES)
+
+    def is_reclaimed():
+        store.tidy()  # A node polls even while nothing is written.
+        return _large_bytes(path) < 3 * 65 * BLOB_BYTES
+
+    wait_until(is_reclaimed)
 
 
 @pytest.mark.slow
