@@ -1,4 +1,4 @@
-"""Tells the parts of large values that are in use from those of replaced values and cut uploads.
+"""Finds out which parts of large values are still in use.
 
 Nodes remove parts promptly only if they have seen their manifest go. Parts that are restored
 without a manifest would stay for a day, even on a full disk. A backup therefore leaves them out,
