@@ -626,6 +626,7 @@ class Server:
     def _on_away(self, seconds: float) -> None:
         """Keep the requests that were given up during a pause of the process from running."""
         log.warning("was_away ms=%d note=this process was stalled or suspended", 1_000 * seconds)
+        self._clients.gate.on_resumed()
         self._clients.end_streams()
         self._redis.on_resumed()
         if self._is_listening:

@@ -148,6 +148,12 @@ class AdmissionGate:
                 self._apply(decision)
                 self.poll()
 
+    def on_resumed(self) -> None:
+        """Keep a pause of the process from counting as the run time of operations."""
+        self._bulk_began = now = self._now_us()
+        self._small.on_resumed(now)
+        self._bulk.on_resumed(now)
+
     def leave(self, share: Hashable) -> None:
         """Drop the queued operations of a client that has disconnected."""
         now = self._now_us()

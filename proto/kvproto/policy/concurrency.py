@@ -50,11 +50,17 @@ class ConcurrencyLimit:
         """Lower the limit, because the receiver is overloaded. Its quick refusal is no sample."""
         self.size, self.sampled, self._ended = max(self.light, self.size - 1), 0, now
 
+    def forget(self, now: float) -> None:
+        """Discard the measured latency and rate, and the round trip that is being measured."""
+        self.sampled, self._ended = 0, now
+        self.latency_s = self._took_s = self._rate = 0.0
+
     def update(self, in_flight: int, now: float) -> int:
         """End the round trip if as many operations have completed as it had. Return the limit."""
         if not self.sampled:
             if now - self._ended > _VALID_S:
-                self.size, self.latency_s, self._took_s, self._rate = self._least, 0.0, 0.0, 0.0
+                self.size = self._least
+                self.forget(now)
         elif in_flight <= self._started_since:
             self._resize(self.sampled, now - self._began)
             self.sampled, self._ended = 0, now

@@ -196,6 +196,11 @@ class Admission:
             self.waiting -= self._lengths.pop(share)
             self._update_state(now)
 
+    def on_resumed(self, now: Instant) -> None:
+        """Measure anew after a pause of the process, which says nothing about the node's speed."""
+        self._limit.forget(now / 1e6)
+        self._update_state(now)
+
     def room(self, share: Hashable, now: Instant) -> int:
         """Return how many more operations of this client (share) would be admitted now."""
         free_to_run = max(0, self._allowed - self.running)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from kvnode.core.messages.events import (
     ClientOps,
     ErrorCode,
@@ -134,6 +136,32 @@ def test_bulk_writes_are_serialized_and_paused_while_small_operations_arrive() -
     assert bench.begun == [1, 11, 12]
     bench.later(10)
     assert bench.begun == [1, 11, 12], "one is under way"
+
+
+def test_a_pause_of_the_process_does_not_lengthen_the_pause_between_bulk_writes() -> None:
+    bench = Bench(bulk_running=16)
+    bench.gets(1)
+    bench.large(11)
+    bench.later(1_500)
+    bench.gate.on_resumed()
+    bench.put_done(11)
+    bench.large(12)
+    assert bench.begun == [1, 11, 12]
+
+
+@pytest.mark.parametrize("is_noticed_first", [True, False])
+def test_a_short_queue_after_a_pause_of_the_process_is_no_overload(is_noticed_first) -> None:
+    bench = Bench(operations_running=32)
+    bench.gets(*range(32))
+    bench.later(1_500)
+    steps = [bench.gate.on_resumed, lambda: bench.answer(*range(32))]
+    for step in steps if is_noticed_first else reversed(steps):
+        step()
+    bench.gets(*range(100, 172))
+    for op_id in range(200, 207):  # The node's links are not back yet, so nothing completes.
+        bench.later(100)
+        bench.gets(op_id)
+    assert bench.refused == []
 
 
 def test_long_waiting_bulk_writes_are_admitted_faster_instead_of_rejected() -> None:
