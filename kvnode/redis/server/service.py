@@ -39,7 +39,7 @@ from kvnode.runtime.clients.feeds import FeedService
 from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.memory_budget import PartialMessages, UnreadOutput
-from kvnode.runtime.peers.calls import Respond
+from kvnode.runtime.peers.calls import IsAbandoned, Respond
 from kvnode.runtime.peers.publications import PublicationQueue
 from kvnode.runtime.rejections import TOO_MANY_CLIENTS
 from kvnode.runtime.sockets import host_of, keep_alive
@@ -212,9 +212,9 @@ class RedisService:
         while self._driver.running and monotonic() < ends_at:  # noqa: ASYNC110
             await asyncio.sleep(_DRAIN_POLL_S)
 
-    def on_call(self, request: bytes, respond: Respond) -> None:
+    def on_call(self, request: bytes, respond: Respond, is_abandoned: IsAbandoned) -> None:
         """Run a procedure for another node."""
-        serve(self.host, request, respond)
+        serve(self.host, request, respond, is_abandoned)
 
     def on_notice(self, node: int, notice: bytes) -> None:
         """Handle another node's notice about blocked commands."""

@@ -296,6 +296,8 @@ class Session:
     protocol: int = 2
     """The RESP version of the replies."""
     terms: Terms = NO_TERMS
+    is_abandoned: Callable[[], bool] = lambda: False
+    """At a key's home, returns whether the calling node has stopped waiting for the procedure."""
     transaction: Transaction | None = None
     watch: Watch | None = None
     locks: object = None

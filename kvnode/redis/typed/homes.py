@@ -35,7 +35,7 @@ from kvnode.redis.state.terms import NO_TERMS, Allowance, Attempt, Terms
 from kvnode.redis.values.attempts import under_terms
 from kvnode.redis.values.matches import matched_leaf, with_callers_match
 from kvnode.redis.values.wholes import as_whole
-from kvnode.runtime.peers.calls import CALL_BYTES_MAX, OVERDUE, Respond
+from kvnode.runtime.peers.calls import CALL_BYTES_MAX, OVERDUE, IsAbandoned, Respond
 from kvproto.formats.reasons import Reason
 from kvproto.formats.released_texts import Carrier, decode_reason, encode_message
 from kvproto.formats.token import token
@@ -325,7 +325,7 @@ def ping(session: Session, _: bytes, arguments: list[bytes]) -> Steps[Reply]:
     return None
 
 
-def serve(host: Host, data: bytes, respond: Respond) -> None:
+def serve(host: Host, data: bytes, respond: Respond, is_abandoned: IsAbandoned) -> None:
     """Run another node's call in the background, and pass the encoded response to `respond`."""
     try:
         if data == OVERDUE:
@@ -337,7 +337,7 @@ def serve(host: Host, data: bytes, respond: Respond) -> None:
     except CommandError as error:
         respond(_error_response(error, declined=True))
     else:
-        host.spawn(_serve(host, request, len(data), respond))
+        host.spawn(_serve(host, request, len(data), respond, is_abandoned))
 
 
 def _require_willing(host: Host, request: HomeRequest, size: int) -> None:
@@ -356,10 +356,12 @@ def _require_willing(host: Host, request: HomeRequest, size: int) -> None:
         raise CommandError(f"{name} is overloaded with commands of other nodes", "TRYAGAIN")
 
 
-def _serve(host: Host, request: HomeRequest, size: int, respond: Respond) -> Steps[None]:
+def _serve(
+    host: Host, request: HomeRequest, size: int, respond: Respond, is_abandoned: IsAbandoned
+) -> Steps[None]:
     registered, load = PROCEDURES[request.procedure], host.served_calls
     session = _home_session(host, request.keyspace, request.region)
-    session.client.reports_replies = True
+    session.client.reports_replies, session.is_abandoned = True, is_abandoned
     attempt = Attempt(Allowance(request.until)) if request.until else None
     session.terms = Terms(attempt, request.r, request.ttl_ms, request.expires_ms, request.keep_ttl)
     load.count += 1

@@ -42,6 +42,8 @@ OnResponse = Callable[[bytes | None], None]
 """Gets the response, `NO_RESPONSE`, or None if nothing of the request has left this node."""
 Respond = Callable[[bytes], bool]
 """Takes the response to a call. It returns False if the response can no longer be sent."""
+IsAbandoned = Callable[[], bool]
+"""Returns whether a call's link has closed, so that its caller may have repeated it elsewhere."""
 
 
 class Pieces:

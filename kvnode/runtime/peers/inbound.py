@@ -48,7 +48,14 @@ from kvnode.runtime.clients.conditional_results import without_value
 from kvnode.runtime.outbox import InFlight, Reader, ReplyQueue
 from kvnode.runtime.peers import incarnations
 from kvnode.runtime.peers.addresses import announced_address
-from kvnode.runtime.peers.calls import NO_RESPONSE, NOTICES_MAX, OVERDUE, Pieces, Respond
+from kvnode.runtime.peers.calls import (
+    NO_RESPONSE,
+    NOTICES_MAX,
+    OVERDUE,
+    IsAbandoned,
+    Pieces,
+    Respond,
+)
 from kvnode.runtime.peers.codec import BadFrame, PeerCodec, parse_frame, parse_hello
 from kvnode.runtime.peers.handshakes import new_hello
 from kvnode.runtime.peers.latches import IncomingLatches
@@ -65,7 +72,7 @@ log = logging.getLogger(__name__)
 
 OnPublications = Callable[[Sequence[Publication], Callable[[], None]], None]
 """Delivers a batch of published messages, and then calls its second argument."""
-OnCall = Callable[[bytes, Respond], object]
+OnCall = Callable[[bytes, Respond, IsAbandoned], object]
 """Runs a request, and passes the response to its second argument."""
 _DRAIN_US = 50_000
 """After a pause, the time in which a stream's waiting frames are read, or a response is sent."""
@@ -164,7 +171,11 @@ class InboundLink:
         self._running_calls -= 1
         self._responded_us = self._service.clock.now_us()
         self.calls.respond(call_id, response)
-        return not self.outgoing.is_closed
+        return not self.is_closed()
+
+    def is_closed(self) -> bool:
+        """Return whether responses can no longer be sent."""
+        return self.outgoing.is_closed
 
     def answer_heartbeat(self) -> None:
         """Send a heartbeat reply immediately."""
@@ -271,7 +282,7 @@ class InboundLinks:
         overrides: Mapping[str, str] | None = None,
         check_pause: CheckPause = never_paused,
         on_publications: OnPublications = lambda _, confirm: confirm(),
-        on_call: OnCall = lambda _, respond: respond(NO_RESPONSE),
+        on_call: OnCall = lambda _, respond, __: respond(NO_RESPONSE),
         on_notice: Callable[[NodeNumber, bytes], None] = lambda _, __: None,
         on_heartbeat: Callable[[NodeNumber, peer_pb2.Heartbeat], None] = lambda _, __: None,
         on_dialled: Callable[[NodeNumber], None] = lambda _: None,
@@ -537,7 +548,7 @@ class InboundLinks:
         frame = parse_frame(data)
         if accepted.is_overdue:
             for call_id, _ in accepted.calls.take(frame):
-                self._on_call(OVERDUE, accepted.begin_call(call_id))
+                self._on_call(OVERDUE, accepted.begin_call(call_id), accepted.is_closed)
             return False
         accepted.received_us = self.clock.now_us()
         self.local.headers.take(frame)
@@ -570,7 +581,7 @@ class InboundLinks:
         for notice in frame.notices:
             self._on_notice(accepted.number, notice)
         for call_id, request in accepted.calls.take(frame):
-            self._on_call(request, accepted.begin_call(call_id))
+            self._on_call(request, accepted.begin_call(call_id), accepted.is_closed)
 
     def _take_publications(self, accepted: InboundLink, frame: peer_pb2.PeerFrame) -> None:
         if accepted.has_undelivered_batch:

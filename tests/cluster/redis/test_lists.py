@@ -14,6 +14,7 @@ from threading import Event
 
 import pytest
 
+from kvclient.testing import Cluster
 from tests.support.clients.resp import Error, RespClient
 from tests.support.measurements import report_measurements
 from tests.support.processes.nodes import until
@@ -126,6 +127,34 @@ def test_every_job_reaches_one_worker_while_the_home_is_killed(nodes, command):
     for times in twice:  # Only a claim in doubt leads to a second delivery.
         assert max(end for _, end in times) - min(sent for sent, _ in times) >= 0.9 * IN_DOUBT_S
     soak_bound("jobs that were delivered twice", len(twice), at_most=WORKERS)
+
+
+def test_a_move_takes_one_item_although_its_home_freezes_and_resumes():
+    keys = [f"frozen:{number}" for number in range(60)]
+    with Cluster(3) as cluster, ThreadPoolExecutor(len(keys)) as threads:
+
+        def run(*command):
+            with RespClient(cluster.node("n2").address, timeout=STUCK_S) as redis:
+                return redis(*command)
+
+        def contents():
+            return [[run("LRANGE", x, 0, -1) for x in (key, f"{key}:to")] for key in keys]
+
+        for key in keys:
+            run("RPUSH", key, "a", "b", "c")
+        cluster.slow("n1", 25)
+        moves = []
+        for key in keys:  # The freeze finds a move at each of its steps.
+            moves.append(threads.submit(run, "LMOVE", key, f"{key}:to", "LEFT", "RIGHT"))
+            time.sleep(0.005)
+        cluster.pause("n1")
+        cluster.slow("n1", 0)
+        replies = [each.result() for each in moves]  # They come from the next home.
+        cluster.resume("n1")
+        cluster.wait_linked()
+        assert replies == [b"a"] * len(keys)
+        time.sleep(1)  # The first runs of the moves go on.
+        until(lambda: contents() == [[[b"b", b"c"], [b"a"]]] * len(keys), what="one moved item")
 
 
 def test_a_restored_list_has_its_order_and_can_be_popped(nodes, tmp_path):

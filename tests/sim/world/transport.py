@@ -184,11 +184,13 @@ class CheckedInbound(InboundLinks):
         self._world = world
         self._frame_epoch = 0
 
-    def _pass_call(self, request: bytes, respond: Callable[[bytes], bool]) -> None:
+    def _pass_call(
+        self, request: bytes, respond: Callable[[bytes], bool], is_abandoned: Callable[[], bool]
+    ) -> None:
         if self._host.redis is None:  # It runs from a copy of a member's data directory.
             respond(NO_RESPONSE)
         else:
-            self._host.redis.service.on_call(request, respond)
+            self._host.redis.service.on_call(request, respond, is_abandoned)
 
     def _take_requests(self, accepted: InboundLink, frame: peer_pb2.PeerFrame) -> None:
         self._frame_epoch = frame.epoch

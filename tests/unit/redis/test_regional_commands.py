@@ -96,7 +96,7 @@ async def test_a_home_includes_the_region_of_its_caller(site, command):
         assert request.region == "eu"
         request.region = "us"
         lose_link(site)
-        serve(site.redis.host, request.SerializeToString(), response.set_result)
+        serve(site.redis.host, request.SerializeToString(), response.set_result, bool)
         responses.append(HomeResponse.FromString(data := (yield asyncio.wait_for(response, None))))
         return data
 

@@ -25,7 +25,7 @@ async def with_peer(site):
         yield from ()
         responses = [b""]
         if node == 2:
-            serve(peer, request, responses.append)
+            serve(peer, request, responses.append, bool)
         return responses[-1]
 
     host.neighbours = SimpleNamespace(call=call)

@@ -12,12 +12,14 @@ Invariants:
   against the claim or the tombstone of whichever command has taken the copy. Only a move that is
   completed much later, and finds nothing at that position, takes a new timestamp.
 - A move is undone only by the attempt that has made its claim, and before that has delivered it.
+- A client's retry does not pass over the item of an earlier attempt, although that attempt may
+  still be claiming or returning it at another home.
 - A requeued item keeps its timestamp, so every delete or expiry since its push removes it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -56,6 +58,8 @@ POP_ITEMS_MAX = 10_000
 """The most items that one pop takes, whatever its count."""
 POP_BYTES_MAX = 8 << 20
 """A pop with a count takes no further items once it has this many bytes."""
+_RESTARTS = 4
+"""Another home changes an item four times if it claims it and then returns it."""
 _RESOLVED_AT_ONCE = 32
 _RESOLVE_AGAIN_MS = 1_000
 _RETRY_PAUSES_S = (0.1, 0.5, 2.0, 5.0)
@@ -82,6 +86,10 @@ class Popped(NamedTuple):
     """Whether further claims may have been made."""
 
 
+class Overtaken(Exception):
+    """Another home has changed the items that a pop was about to take. It has claimed none."""
+
+
 def replacing(
     session: Session,
     key: bytes,
@@ -105,6 +113,28 @@ def replacing(
 # ---- taking items ----------------------------------------------------------------------------
 
 
+def take(
+    home: HomeList, command: bytes, is_right: bool, most: int,
+    claim_items: Callable[[], Steps[Popped]],
+) -> Steps[list[Taken]]:  # fmt: skip
+    """Take over at most `most` claims of a command's earlier attempts, or else claim new items.
+
+    Only an attempt with an end starts again when it is overtaken. Any other has the same id at
+    every home, so a delayed run could take over the claim of the run that has replaced it.
+
+    Raises:
+        CommandError: A request failed.
+    """
+    restarts = _RESTARTS if home.session.terms.until else 0
+    while True:
+        home.may_restart, restarts = restarts > 0, restarts - 1
+        with suppress(Overtaken):
+            taken = yield from _earlier_claims(home, command, is_right, most)
+            return taken or (yield from claim_items()).taken
+        yield from home.reopen()
+        home.require_counted()
+
+
 def pop(
     home: HomeList, commands: list[bytes], is_right: bool, destination: Destination | None = None
 ) -> Steps[Popped]:
@@ -112,12 +142,19 @@ def pop(
 
     Raises:
         CommandError: No claim is confirmed, and a request failed.
+        Overtaken: The command should start again.
     """
     taken: list[Taken] = []
     began_ms = home.host.wall_ms()
     try:
         while commands and sum([len(each.claim.item) for each in taken]) < POP_BYTES_MAX:
-            if not (items := (yield from _reserve(home, is_right, len(commands)))):
+            _require_caller(home)
+            items = yield from _reserve(home, is_right, len(commands))
+            if home.may_restart and _earlier_names(home, commands[0]):  # The scan has met them.
+                for name, _, _ in items:
+                    home.memory.end_as_item(name)
+                raise Overtaken
+            if not items:
                 return Popped(taken, is_empty=True)
             pairs = zip(items, commands, strict=False)
             results = yield from together(
@@ -128,6 +165,9 @@ def pop(
             taken += [each for each in results if isinstance(each, Taken)]
             if errors := [each for each in results if isinstance(each, CommandError)]:
                 raise max(errors, key=lambda error: error.code == "UNCERTAIN")
+            if home.may_restart and not taken:
+                raise Overtaken
+            home.may_restart = False
             # The first claims must not fall into doubt before the reply. Also, another home may be
             # taking the same items, and always be first.
             if home.host.wall_ms() >= began_ms + 2 * home.host.limits.timeout_ms:
@@ -139,27 +179,50 @@ def pop(
     return Popped(taken)
 
 
-def earlier_claims(home: HomeList, command: bytes, is_right: bool, most: int) -> Steps[list[Taken]]:
-    """Take over at most `most` claims of a command's earlier attempts, and return them.
+def _earlier_names(home: HomeList, command: bytes) -> list[bytes]:
+    """Return the known claims that may be from a command's earlier attempts."""
+    return [
+        name
+        for name, known in home.memory.claims.items()
+        if follows(command, known.command) or (home.may_restart and known.command == RETURNING)
+    ]
 
-    Further ones are from attempts that overlapped, and become due later.
 
-    Raises:
-        CommandError: A request failed.
-    """
-    names = [name for name, known in home.memory.claims.items() if follows(command, known.command)]
+def _earlier_claims(
+    home: HomeList, command: bytes, is_right: bool, most: int
+) -> Steps[list[Taken]]:
+    """Take over at most `most` claims. Any further ones fall due later."""
+    names = _earlier_names(home, command)
     taken: list[Taken] = []
     for name in sorted(names, reverse=is_right):
         if len(taken) == most:
             break
         version, claim = yield from _confirm(home, name)
-        if claim is not None and follows(command, claim.command):
+        if claim is None:
+            _expect_requeued(home, name)
+        elif claim.command == RETURNING and home.may_restart:
+            yield from _requeue(home, Taken(name, version, claim))
+        elif follows(command, claim.command):
+            _require_caller(home)
             claim = claim._replace(command=command)
             call = replacing(home.session, home.key.key, name, version, claim.encoded())
             seen: Decision = yield from execute(call)
             if seen.verdict is Verdict.WON:
                 taken.append(Taken(name, seen.version, claim))
+    if names and not taken and home.may_restart:
+        raise Overtaken
     return taken
+
+
+def _require_caller(home: HomeList) -> None:
+    if home.session.is_abandoned():
+        raise CommandError("the calling node has stopped waiting", "UNCERTAIN")
+
+
+def _expect_requeued(home: HomeList, name: bytes) -> None:
+    """Let the next scan look at the position to which another home may return an item."""
+    if (place := list_entries.requeued(name)) not in home.memory.in_flight:
+        home.memory.end_as_unknown(place)
 
 
 def claiming(home: HomeList, item: Member, claim: Claim) -> Steps[Decision | Failure]:
@@ -190,6 +253,7 @@ def _reserve(home: HomeList, is_right: bool, count: int) -> Steps[list[tuple[byt
 
 def _serve(home: HomeList, is_right: bool, takers: list[Taker]) -> Steps[None]:
     wanted = min(sum([each.count for each in takers]), REQUESTS_PER_STEP)
+    length = home.memory.length
     with home.walk(is_right) as walk:
         # One more item shows whether the stretch ends here, which saves the next pop a scan.
         items = (yield from walk.next(wanted + 1))[:wanted]
@@ -197,6 +261,8 @@ def _serve(home: HomeList, is_right: bool, takers: list[Taker]) -> Steps[None]:
             home.memory.begin_removal(item.name)
         if items:
             walk.cut_through(items[-1].name)
+        elif length and home.may_restart:
+            raise Overtaken
     at = 0
     for taker in takers:
         if items and at >= len(items):
@@ -232,7 +298,9 @@ def _claim(
         memory.end_as_item(name)  # LSET has replaced it, so the next scan finds it again.
     else:
         memory.end_as_gone(name)
-        memory.is_suspect = True
+        _expect_requeued(home, name)
+        if other := claim_in(seen.value or b""):
+            memory.note_claim(name, other.command, due_ms)
     return None
 
 

@@ -67,6 +67,8 @@ class HomeList:
         self.key = self._new_key()
         self._keeps_its_time = bool(session.moment.at_ms) and not writes
         self._is_push = is_push
+        self.may_restart = False
+        """Whether a pop raises `claims.Overtaken` if it meets the changes of another home."""
 
     # ---- opening ---------------------------------------------------------------------------
 
@@ -94,6 +96,16 @@ class HomeList:
             results = yield from self.key.open_with(reads)
             yield from self._update_memory(is_probe)
         return results
+
+    def reopen(self) -> Steps[None]:
+        """Open the list again, because another home has changed it during this command.
+
+        Raises:
+            CommandError: The key has another type, or a read failed.
+        """
+        self.key = self._new_key()
+        self._count_again()
+        yield from self.open()
 
     def count_alone(self) -> Steps[None]:
         """Use a memory of this command's own, because the list's own does not fit it.
@@ -125,9 +137,8 @@ class HomeList:
                 memory.may_lack_pushes |= self._is_push
                 memory.invalidate()
         if memory.may_lack_pushes and not self._is_push:
-            memory.may_lack_pushes, memory.is_suspect = False, True
-            if not passes.is_large(memory):
-                memory.invalidate()
+            memory.may_lack_pushes = False
+            self._count_again()
         if not memory.is_counted:
             yield from self._await_count(is_probe)
         elif memory.passing is None and passes.is_pass_due(memory, key.now_ms):
@@ -136,6 +147,12 @@ class HomeList:
             passes.start_pass(self.session, key.key, memory)
             if should_wait:
                 yield from self._await_short_pass()
+
+    def _count_again(self) -> None:
+        """Have a pass come soon. Commands wait for it, unless the list is large."""
+        self.memory.is_suspect = True
+        if not passes.is_large(self.memory):
+            self.memory.invalidate()
 
     def after_change(self) -> None:
         """Have the list counted again if it has expired or was deleted during this command."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import ExitStack
-from functools import wraps
+from functools import partial, wraps
 from typing import NamedTuple
 
 from kvnode.core.constants import PAGE_KEYS
@@ -313,9 +313,8 @@ def _open_for_pop(home: HomeList, arguments: list[bytes], cleanup: ExitStack) ->
 def list_pop(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Claim items at one end. Return them, and the arguments that release their claims."""
     command, is_right, count = arguments[0], bool(arguments[1]), int(arguments[2])
-    taken = yield from claims.earlier_claims(home, command, is_right, count)
-    taken = taken or (yield from _claim_items(home, [command] * count, is_right)).taken
-    if taken:
+    claim_items = partial(_claim_items, home, [command] * count, is_right)
+    if taken := (yield from claims.take(home, command, is_right, count, claim_items)):
         yield from home.after_removal()
     return [[each.claim.item for each in taken], claims.release_arguments(taken)]
 
@@ -378,12 +377,16 @@ def _give_back(home: HomeList, arguments: list[bytes], *, is_move: bool) -> Step
 def list_move(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Claim an item at one end, and put it at one end of a list. Reply as `list_pop` does."""
     command, is_right, key, is_to_right = arguments
-    taken = yield from claims.earlier_claims(home, command, bool(is_right), 1)
-    if not taken and home.memory.length:
+
+    def claim_item() -> Steps[claims.Popped]:
+        if not home.memory.length:
+            return claims.Popped([])
         destination = yield from claims.destination_in(home, key, bool(is_to_right))
-        taken = (yield from claims.pop(home, [command], bool(is_right), destination)).taken
-        _undo_if_late(home, taken)
-    if not taken:
+        popped = yield from claims.pop(home, [command], bool(is_right), destination)
+        _undo_if_late(home, popped.taken)
+        return popped
+
+    if not (taken := (yield from claims.take(home, command, bool(is_right), 1, claim_item))):
         return [[], []]
     try:
         yield from claims.deliver(home, taken[0])
@@ -395,12 +398,13 @@ def list_move(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
 
 
 def _undo_if_late(home: HomeList, taken: list[claims.Taken]) -> None:
-    """Return an item whose claim was made after its attempt's end, and raise CommandError.
+    """Return an item whose claim was made after its caller had given up, and raise CommandError.
 
     The retry may have missed that claim, and its caller would never learn of the second item.
     """
     host, session = home.host, home.session
-    if taken and 0 < session.terms.until < host.clock.read(host.wall_ms()):
+    has_ended = 0 < session.terms.until < host.clock.read(host.wall_ms())
+    if taken and (has_ended or session.is_abandoned()):
         own, held = node_session(host, session.keyspace), claims.release_arguments(taken)
         host.spawn(claims.persist(own, home.key.key, list_undo_move, held))
         raise CommandError(EXPIRED, "UNCERTAIN")

@@ -66,7 +66,7 @@ class Cluster:
         if self.fates.get(node) == "unsent":
             return None
         responses = []
-        serve(self.hosts[node], request, responses.append)
+        serve(self.hosts[node], request, responses.append, bool)
         return b"" if self.fates.get(node) == "dies" else responses[0]
 
     def run(self, procedure, at=None):

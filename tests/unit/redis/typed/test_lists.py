@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import replace
+from itertools import combinations, count, islice
 
 import pytest
 
@@ -11,18 +12,21 @@ from kvnode.core.ring.rights import Right, Role, User
 from kvnode.core.settings import Limits
 from kvnode.core.typed_keys import MEMBER_MARK, KeyType
 from kvnode.redis.commands import lists
-from kvnode.redis.procedures.steps import sleep
+from kvnode.redis.procedures.steps import execute, sleep
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state import list_entries, list_memory
-from kvnode.redis.state.list_entries import CLAIM_BYTES, FIRST, Claim, Destination
+from kvnode.redis.state.list_entries import CLAIM_BYTES, FIRST, RETURNING, Claim, Destination
 from kvnode.redis.state.list_memory import ListMemories
 from kvnode.redis.state.session import node_session
-from kvnode.redis.typed.keys import TypedKey
+from kvnode.redis.state.terms import Allowance, Attempt, Terms
+from kvnode.redis.typed.keys import Span, TypedKey
 from kvnode.redis.typed.lists import claims, passes, procedures, takers
 from kvnode.redis.typed.lists.home import HomeList
 from kvnode.redis.values.headers import member_scan, retire_if_empty
 from kvnode.runtime.clients.requests import ConditionalCall, ScanRequest, Write
+from kvproto.formats.conditional import Verdict
 from kvproto.formats.timestamps import LOGICAL_BITS
+from kvproto.policy.command_retries import CALL_ID_BYTES
 from tests.support.clients.resp import Error, packed
 from tests.unit.redis.builders import certificate, lose_latches, on_a_node
 from tests.unit.runtime.builders import ALONE, until
@@ -312,6 +316,103 @@ async def test_a_pop_and_a_move_that_are_repeated_at_a_new_home_find_their_claim
         assert (await at_home(site, *move))[0] == [b"a"]
         await replace_home(site)
     assert await redis.pipeline("LRANGE k 0 -1", "LRANGE other 0 -1") == [[b"b"], [b"a"]]
+
+
+def changes_of_a_late_attempt(site, key, command, destination):
+    """Yield the steps of each change with which another home claims and returns the first item."""
+    session, typed = session_of(site), TypedKey(session_of(site), key, KeyType.LIST, writes=True)
+    item, version = None, 0
+
+    def find():
+        nonlocal item, version
+        item = (yield from typed.open_page(Span(FIRST), 1)).members[0]
+        version = item.timestamp
+
+    def replace_by(owner, destination=None):
+        nonlocal version
+        value = owner and Claim(owner, item.value, item.timestamp, destination).encoded()
+        if version:
+            seen = yield from execute(claims.replacing(session, key, item.name, version, value))
+            version = seen.version if seen.verdict is Verdict.WON else 0
+
+    def store_again():
+        if version:
+            name = list_entries.requeued(item.name)
+            yield from execute(typed.writing(name, item.value, item.timestamp))
+
+    yield from (find(), replace_by(command, destination))
+    yield from (replace_by(RETURNING), store_again(), replace_by(None))
+
+
+def interrupted(steps, at, others):
+    """Run `others` before the step with this number. Return the result, and whether they ran."""
+    response = None
+    for number in count():
+        try:
+            step = steps.send(response)
+        except StopIteration as done:
+            return done.value, number > at
+        if number == at:
+            for other in others:
+                yield from other
+        response = yield step
+
+
+@pytest.mark.parametrize("items", [[b"a"], [b"a", b"b"]], ids=["one item", "two items"])
+@pytest.mark.parametrize("is_move", [False, True], ids=["pop", "move"])
+@pytest.mark.site(pop_in_doubt_ms=HOUR_MS)
+async def test_a_retry_gets_the_item_that_another_home_is_claiming_or_returning(
+    site, is_move, items
+):
+    redis, call_id = site.connect(), COMMAND[:CALL_ID_BYTES]
+    first, retry = (list_entries.command_id(call_id, number) for number in (0, 1))
+    session = session_of(site)
+    session.terms = Terms(Attempt(Allowance((site.redis.host.wall_ms() + HOUR_MS) << LOGICAL_BITS)))
+    for before, until_then in combinations(range(1, 6), 2):
+        for at in count():
+            key = b"%d %d %d" % (before, until_then, at)
+            await redis("RPUSH", key, *items)
+            place = await at_home(site, claims.list_position, to := key + b" to", b"1")
+            destination = Destination(to, *place) if is_move else None
+            changes = changes_of_a_late_attempt(site, key, first, destination)
+            for change in islice(changes, before):
+                await site.run_steps(change)
+            await replace_home(site)
+            if is_move:
+                steps = procedures.list_move(session, key, [retry, b"", to, b"1"])
+            else:
+                steps = procedures.list_pop(session, key, [retry, b"", b"1"])
+            others = islice(changes, until_then - before)
+            (taken, _), has_run = await site.run_steps(interrupted(steps, at, others))
+            left = await redis("LRANGE", key, 0, -1), await redis("LLEN", key)
+            assert (taken, left) == ([b"a"], (items[1:], len(items) - 1)), key
+            assert await redis("LRANGE", to, 0, -1) == [b"a"] * is_move, key
+            if not has_run:
+                break
+
+
+@pytest.mark.site(pop_in_doubt_ms=HOUR_MS)
+async def test_a_move_whose_calling_node_leaves_during_the_claim_puts_the_item_back(site):
+    redis, session = site.connect(), session_of(site)
+    await redis("RPUSH", "k", "a", "b")
+    with site.redis.host.lists.use("default", b"k") as memory:
+        session.is_abandoned = lambda: bool(memory.claims)
+    with pytest.raises(CommandError):
+        await site.run_steps(procedures.list_move(session, b"k", [COMMAND, b"", b"to", b"1"]))
+    await until(lambda: site.redis.is_idle)
+    assert await redis.pipeline("LRANGE k 0 -1", "LRANGE to 0 -1") == [[b"a", b"b"], []]
+
+
+@pytest.mark.site(pop_in_doubt_ms=HOUR_MS)
+async def test_a_pop_whose_calling_node_has_left_keeps_away_from_the_claim_of_its_repeat(site):
+    redis, session = site.connect(), session_of(site)
+    await redis("RPUSH", "k", "a", "b")
+    _, held = await at_home(site, procedures.list_pop, b"k", COMMAND, b"", b"1")
+    session.is_abandoned = lambda: True
+    with pytest.raises(CommandError):
+        await site.run_steps(procedures.list_pop(session, b"k", [COMMAND, b"", b"1"]))
+    await at_home(site, claims.list_release, b"k", *held)
+    assert len(await stored_names(site, b"k")) == 1
 
 
 @pytest.mark.parametrize("was_put", [False, True])
