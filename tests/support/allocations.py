@@ -9,9 +9,14 @@ from __future__ import annotations
 import ctypes
 import gc
 import sys
+import time
 from collections.abc import Callable
+from statistics import median
 
 UNSUPPORTED = "measuring allocated memory needs glibc 2.33 or later"
+_MEASUREMENTS = 9
+_GAP_S = 0.01
+"""Keeps one burst of another thread's work from falling into most of the measurements."""
 _LIBC = ctypes.CDLL(None)
 _MALLINFO = (
     "arena", "ordblks", "smblks", "hblks", "hblkhd", "usmblks", "fsmblks", "uordblks", "fordblks",
@@ -38,14 +43,15 @@ def heap_bytes() -> tuple[int, int]:
 def leaked_per_call(call: Callable[[], object], times: int = 500) -> float:
     """Return the bytes that each call leaves allocated, in Python or in native code.
 
-    It is the least of three measurements, because a leak shows in each of them, unlike a cache that
-    fills or the work of another thread. A small Python object counts as 16 bytes.
+    It is the median of several measurements, because a leak shows in each of them, unlike a cache
+    that fills or the work of another thread. A small Python object counts as 16 bytes.
     """
 
     def allocated() -> int:
         return heap_bytes()[0] + 16 * sys.getallocatedblocks()
 
     def growth() -> int:
+        time.sleep(_GAP_S)
         before = allocated()
         for _ in range(times):
             call()
@@ -55,7 +61,7 @@ def leaked_per_call(call: Callable[[], object], times: int = 500) -> float:
     was_enabled = gc.isenabled()
     gc.disable()  # Older garbage must not be freed meanwhile, because that would hide a leak.
     try:
-        return min(growth() for _ in range(3)) / times
+        return median(growth() for _ in range(_MEASUREMENTS)) / times
     finally:
         if was_enabled:
             gc.enable()
