@@ -197,7 +197,7 @@ class Admission:
             self._update_state(now)
 
     def on_resumed(self, now: Instant) -> None:
-        """Measure anew after a pause of the process, which says nothing about the node's speed."""
+        """Discard the measured latency and rate, which may include a pause of the process."""
         self._limit.forget(now / 1e6)
         self._update_state(now)
 

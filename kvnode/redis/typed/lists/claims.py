@@ -59,7 +59,7 @@ POP_ITEMS_MAX = 10_000
 POP_BYTES_MAX = 8 << 20
 """A pop with a count takes no further items once it has this many bytes."""
 _RESTARTS = 4
-"""Another home changes an item four times if it claims it and then returns it."""
+"""The most restarts of a pop. Claiming an item and returning it take four writes together."""
 _RESOLVED_AT_ONCE = 32
 _RESOLVE_AGAIN_MS = 1_000
 _RETRY_PAUSES_S = (0.1, 0.5, 2.0, 5.0)
@@ -119,8 +119,8 @@ def take(
 ) -> Steps[list[Taken]]:  # fmt: skip
     """Take over at most `most` claims of a command's earlier attempts, or else claim new items.
 
-    Only an attempt with an end starts again when it is overtaken. Any other has the same id at
-    every home, so a delayed run could take over the claim of the run that has replaced it.
+    A command restarts after `Overtaken` only if it has a write deadline (`until`). Without one, a
+    delayed run could take over the claim of its own repeat, which has the same command id.
 
     Raises:
         CommandError: A request failed.
@@ -150,7 +150,7 @@ def pop(
         while commands and sum([len(each.claim.item) for each in taken]) < POP_BYTES_MAX:
             _require_caller(home)
             items = yield from _reserve(home, is_right, len(commands))
-            if home.may_restart and _earlier_names(home, commands[0]):  # The scan has met them.
+            if home.may_restart and _earlier_names(home, commands[0]):  # Found by that scan.
                 for name, _, _ in items:
                     home.memory.end_as_item(name)
                 raise Overtaken
