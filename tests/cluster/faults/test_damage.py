@@ -218,7 +218,9 @@ def test_full_disk_rejects_only_puts_on_that_node_and_recovers_when_freed(
 def check_full_disk(nodes: Nodes, ballast: Path) -> None:
     with nodes.client() as client, Writers(client) as writers:
         writers.wait_for(20)
-        ballast.write_bytes(bytes(_free(ballast.parent) - (3 << 20)))
+        # The reserve grows with the memtables. Go just below it, which leaves space for deletes.
+        left = int(nodes.metric("n3", "disk_reserve_bytes")) - (128 << 10)
+        ballast.write_bytes(bytes(_free(ballast.parent) - left))
         until(lambda: not takes_part(nodes, "n3"), what="refusing for room")
         assert set(put_at(nodes, "n3").acked_by) == {"n1", "n2"}, "it knows who has room"
         writers.wait_for(200)
