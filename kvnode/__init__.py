@@ -1,3 +1,3 @@
 """kvnode: a leaderless, replicated key-value store in the line of Amazon's Dynamo."""
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
