@@ -16,7 +16,6 @@ from google.protobuf.message import DecodeError
 from kvnode.core.constants import CALLS_PENDING_MAX
 from kvnode.core.settings import Limits
 from kvproto.formats.reasons import REASON_TRAILER, Reason
-from kvproto.formats.released_texts import Carrier, encode_message
 from kvproto.transport.http2 import CLUSTER_HEADER
 from kvproto.transport.messages import MESSAGE_BYTES_MAX
 from kvproto.transport.status import Code, StreamEnded
@@ -152,8 +151,7 @@ async def abort_call(
     context: Any, code: grpc.StatusCode, message: str, reason: Reason = Reason.OTHER
 ) -> None:
     """End a call of the grpcio server with a status and its reason. This always raises."""
-    details = encode_message(Carrier.STATUS, message, reason)
-    await context.abort(code, details, trailing_metadata=((REASON_TRAILER, reason.value),))
+    await context.abort(code, message, trailing_metadata=((REASON_TRAILER, reason.value),))
 
 
 def _foreign(

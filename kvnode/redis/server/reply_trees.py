@@ -10,7 +10,6 @@ import hiredis
 from kvnode.redis.monitoring.stats import outcome_of
 from kvnode.redis.protocol.replies import CommandError, Encoded, NullArray, Status
 from kvproto import kv_pb2
-from kvproto.formats.released_texts import Carrier, decode_reason, encode_message
 
 DEPTH_MAX: Final = 32
 """The deepest nesting of a reply. Protobuf libraries refuse to parse much deeper messages."""
@@ -36,8 +35,7 @@ def fill(node: kv_pb2.CommandReply, reply: Any, depth: int = 0) -> None:
         node.data = reply.encode()
     elif isinstance(reply, CommandError):
         node.error.code = _valid(reply.code)
-        message = _valid(str(reply).removeprefix(f"{reply.code} "))
-        node.error.message = encode_message(Carrier.COMMAND, message, reply.reason)
+        node.error.message = _valid(str(reply).removeprefix(f"{reply.code} "))
         node.error.reason = reply.reason.value
         node.error.cause = int(outcome_of(reply))  # type: ignore[assignment]
     elif isinstance(reply, Encoded):
@@ -64,4 +62,4 @@ def _valid(text: str) -> str:
 
 def _parsed_error(line: str) -> CommandError:
     code, _, message = line.partition(" ")
-    return CommandError(message, code, reason=decode_reason(Carrier.COMMAND, message))
+    return CommandError(message, code)

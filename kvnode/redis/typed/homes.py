@@ -36,8 +36,7 @@ from kvnode.redis.values.attempts import under_terms
 from kvnode.redis.values.matches import matched_leaf, with_callers_match
 from kvnode.redis.values.wholes import as_whole
 from kvnode.runtime.peers.calls import CALL_BYTES_MAX, OVERDUE, IsAbandoned, Respond
-from kvproto.formats.reasons import Reason
-from kvproto.formats.released_texts import Carrier, decode_reason, encode_message
+from kvproto.formats.reasons import Reason, decode_reason
 from kvproto.formats.token import token
 from kvproto.peer_pb2 import HomeRequest, HomeResponse, HomeValue
 
@@ -311,7 +310,7 @@ def _error_in(response: HomeResponse) -> CommandError:
     if response.code == "WRONGTYPE":
         return WrongType()
     cause = next((each for each in ErrorCode if each == response.cause), None)
-    reason = decode_reason(Carrier.COMMAND, response.message, response.reason)
+    reason = decode_reason(response.reason)
     return CommandError(response.message, response.code, cause, reason)
 
 
@@ -420,10 +419,9 @@ def _require_generation(host: Host, keyspace: str, generation: int) -> None:
 
 
 def _error_response(error: CommandError, *, declined: bool = False) -> bytes:
-    message = str(error).removeprefix(f"{error.code} ")
     return HomeResponse(
         code=error.code,
-        message=encode_message(Carrier.COMMAND, message, error.reason),
+        message=str(error).removeprefix(f"{error.code} "),
         reason=error.reason.value,
         cause=error.cause or 0,
         declined=declined,

@@ -66,7 +66,7 @@ from kvnode.runtime.clients.requests import Read
 from kvnode.runtime.clients.rights.permits import require
 from kvnode.runtime.clients.validation import InvalidOperation, Validator, name_node
 from kvnode.runtime.clock import wall_ms
-from kvnode.runtime.grpc_wire import parsed
+from kvnode.runtime.grpc_wire import abort_call, parsed
 from kvnode.storage.port import Engine
 from kvproto import kv_pb2
 
@@ -116,7 +116,7 @@ class Conflicts:
         try:
             response = await self.page_for_caller(request)
         except InvalidOperation as refused:
-            await context.abort(STATUSES[refused.code], str(refused))
+            await abort_call(context, STATUSES[refused.code], str(refused), refused.reason)
         return response.SerializeToString()
 
     async def page_for_caller(
@@ -189,7 +189,8 @@ class Conflicts:
             entries = [entry for each in request.conflicts for entry in self._entries_of(each)]
         except InvalidOperation as refused:
             is_unknown = refused.code is ErrorCode.UNKNOWN_KEYSPACE
-            await context.abort(_INVALID if is_unknown else STATUSES[refused.code], str(refused))
+            code = _INVALID if is_unknown else STATUSES[refused.code]
+            await abort_call(context, code, str(refused), refused.reason)
         if not await self._keep(entries):
             text = (
                 "the store or the conflict log is full; free some space or raise conflict_log_bytes"

@@ -31,7 +31,7 @@ from kvnode.runtime.clients.requests import Read
 from kvnode.runtime.clients.rights.permits import require, require_somewhere
 from kvnode.runtime.clients.validation import InvalidOperation, Validator, name_node
 from kvnode.runtime.clock import now_us, wall_ms
-from kvnode.runtime.grpc_wire import UnaryMethod, parsed
+from kvnode.runtime.grpc_wire import UnaryMethod, abort_call, parsed
 from kvnode.storage.port import Engine
 from kvproto import kv_pb2
 
@@ -116,7 +116,7 @@ class RepairCalls:
             try:
                 require_somewhere((Role.READ, Role.WRITE), "start hint delivery and anti-entropy")
             except InvalidOperation as refused:
-                await context.abort(STATUSES[refused.code], str(refused))
+                await abort_call(context, STATUSES[refused.code], str(refused), refused.reason)
             self._node.handoff.hurry()
             self._node.background.schedule.kick(now_us())
             self._wake()
@@ -182,7 +182,7 @@ class RepairCalls:
             if is_part(read.key):
                 require(Role.READ, read.keyspace.name)
         except InvalidOperation as refused:
-            await context.abort(STATUSES[refused.code], str(refused))
+            await abort_call(context, STATUSES[refused.code], str(refused), refused.reason)
             raise
         owners = self._node.fallback.owners_of(read.key)
         answer = kv_pb2.WhyNotReapedResponse(node=self._id, owner=self._node.number in owners)

@@ -24,8 +24,7 @@ import grpc
 from kvnode.runtime.access.principals import CALLER, FORWARDED_HEADER, encode_forwarded
 from kvnode.runtime.grpc_wire import Stream, StreamMethod
 from kvnode.runtime.waits import Waits
-from kvproto.formats.reasons import REASON_TRAILER
-from kvproto.formats.released_texts import Carrier, decode_reason
+from kvproto.formats.reasons import REASON_TRAILER, decode_reason
 from kvproto.text.address import split_address
 from kvproto.transport.http2 import CLUSTER_HEADER
 from kvproto.transport.messages import MESSAGE_BYTES_MAX
@@ -234,7 +233,7 @@ async def _splice(stream: Stream, call: Any) -> None:
             await stream.write(response)
     except grpc.aio.AioRpcError as error:
         details, trailers = error.details() or "", dict(error.trailing_metadata() or ())
-        reason = decode_reason(Carrier.STATUS, details, str(trailers.get(REASON_TRAILER, "")))
+        reason = decode_reason(str(trailers.get(REASON_TRAILER, "")))
         raise StreamEnded(Code(error.code().value[0]), details, reason) from error
     finally:
         sender.cancel()

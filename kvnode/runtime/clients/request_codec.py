@@ -50,8 +50,7 @@ from kvnode.runtime.clients.validation import (
 from kvproto import kv_pb2, peer_pb2
 from kvproto.formats.conditional import MalformedConditional
 from kvproto.formats.expiry import requested_expiry
-from kvproto.formats.reasons import Reason
-from kvproto.formats.released_texts import Carrier, decode_reason, encode_message
+from kvproto.formats.reasons import Reason, decode_reason
 from kvproto.policy.counter_writers import is_total
 
 _NO_TOTAL = "an increment request's value must be the client's running total, as a decimal integer"
@@ -315,7 +314,7 @@ def encode_failure(failure: Failure, validator: Validator) -> kv_pb2.Failure:
         id=failure.id,
         code=int(failure.code),  # type: ignore[arg-type]
         outcome=int(failure.outcome),  # type: ignore[arg-type]
-        message=encode_message(Carrier.FAILURE, failure.message, failure.reason),
+        message=failure.message,
         reason=failure.reason.value,
         retry_after_ms=failure.retry_after_ms,
         replies=[
@@ -342,7 +341,7 @@ def decode_failure(message: kv_pb2.Failure, validator: Validator) -> Failure:
         code, outcome = ErrorCode(message.code), Outcome(message.outcome)
     except ValueError:  # The code is from a newer release, so the write may have been applied.
         code, outcome = ErrorCode.UNCERTAIN, Outcome.UNCERTAIN
-    reason = decode_reason(Carrier.FAILURE, message.message, message.reason)
+    reason = decode_reason(message.reason)
     return Failure(
         message.id, code, outcome, message.message, message.retry_after_ms, tuple(replies), reason
     )

@@ -84,6 +84,14 @@ class Reason(StrEnum):
     """`Uncertain.resolve` has sent nothing, because the write is too old to be recognised."""
 
 
+def decode_reason(sent: str) -> Reason:
+    """Return the reason in a failure's reason field, or OTHER if it is empty or unknown."""
+    try:
+        return Reason(sent)
+    except ValueError:
+        return Reason.OTHER
+
+
 class ErrorWithReason(Exception):
     """The base class of exceptions whose reason must reach the client."""
 

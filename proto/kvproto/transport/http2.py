@@ -23,8 +23,7 @@ from struct import Struct
 from typing import Final
 from urllib.parse import quote, unquote
 
-from kvproto.formats.reasons import REASON_TRAILER
-from kvproto.formats.released_texts import Carrier, decode_reason, encode_message
+from kvproto.formats.reasons import REASON_TRAILER, Reason, decode_reason
 from kvproto.transport.frames import (
     ACK,
     ENABLE_PUSH,
@@ -232,7 +231,6 @@ class Connection:
         headers["grpc-status"] = str(int(status.code))
         if status.details:
             details = status.details[:_DETAILS_CHARS_MAX]
-            details = encode_message(Carrier.STATUS, details, status.reason)
             headers["grpc-message"] = quote(details, safe=_PLAIN, errors="replace")
             headers[REASON_TRAILER] = status.reason.value
         self.unsent.clear()
@@ -450,7 +448,9 @@ class Connection:
         if self._is_client:
             default = "" if "grpc-status" in headers else _NO_GRPC_STATUS
             details = unquote(headers.get("grpc-message", default))
-            reason = decode_reason(Carrier.STATUS, details, headers.get(REASON_TRAILER, ""))
+            reason = decode_reason(headers.get(REASON_TRAILER, ""))
+            if code is Code.RESOURCE_EXHAUSTED and "message larger than max" in details:
+                reason = Reason.REQUEST_TOO_LARGE  # The gRPC library sends it, without a reason.
             self._set_status(Status(code, details, reason))
 
     def _set_status(self, status: Status) -> None:

@@ -63,8 +63,8 @@ class Unanswered(StreamEnded):
 def login_failure(address: str, status: Status) -> str:
     """Return the error message for an UNAUTHENTICATED status from the node at `address`.
 
-    A node that rejects a user sends a complete message. A failed TLS handshake or an older node
-    gives only the cause, so "authentication failed" is put before it.
+    A node that rejects a user sends a complete message. A failed TLS handshake gives only the
+    cause, so "authentication failed" is put before it.
     """
     if status.reason in (Reason.LOGIN_FAILED, Reason.WRONG_PASSWORD):
         return status.details

@@ -9,8 +9,7 @@ import grpc
 
 from kvnode.core import constants
 from kvproto import kv_pb2
-from kvproto.formats.reasons import Reason
-from kvproto.formats.released_texts import Carrier, decode_reason
+from kvproto.formats.reasons import Reason, decode_reason
 from kvproto.policy.counter_writers import first_writer_id
 from tests.support.clients import wire
 from tests.support.processes.outages import Rig
@@ -47,7 +46,7 @@ def count_briefly(rig: Rig, node: str, keys: list[bytes]) -> None:
         first = first_writer_id(int(1000 * time.time()) + life_ms)
         ids = [(first + at).to_bytes(8) + (1).to_bytes(8) for at in range(len(keys))]
         failures = send_puts(rig, node, keys, b"1", flag=kv_pb2.PUT_INCREMENT, write_ids=ids)
-        reasons = [decode_reason(Carrier.FAILURE, each.message, each.reason) for each in failures]
+        reasons = [decode_reason(each.reason) for each in failures]
         assert all(reason is Reason.WRITER_EXPIRED for reason in reasons), failures
         # These writers had ended before they arrived.
         keys, life_ms = [keys[failure.id - 1] for failure in failures], 2 * life_ms

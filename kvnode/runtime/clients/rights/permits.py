@@ -33,6 +33,7 @@ from kvnode.runtime.clients.requests import ScanRequest
 from kvnode.runtime.clients.scans import build_scan
 from kvnode.runtime.clients.validation import InvalidOperation, Op, Validator, rejection
 from kvproto.formats.conditional import Action
+from kvproto.formats.reasons import Reason
 
 _FLUSH_S = 0.5
 
@@ -198,4 +199,4 @@ def _caller() -> User:
 
 def _user_removed() -> InvalidOperation:
     text = login_failed(CALLER.get().name, "the user was removed after this connection was opened")
-    return InvalidOperation(text, ErrorCode.UNAUTHENTICATED)
+    return InvalidOperation(text, ErrorCode.UNAUTHENTICATED, reason=Reason.LOGIN_FAILED)

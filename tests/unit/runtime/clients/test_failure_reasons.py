@@ -1,4 +1,4 @@
-"""The reason of a failure reaches peers and clients, with or without its field on the wire."""
+"""The reason of a failure reaches peers and clients, whatever its message says."""
 
 from __future__ import annotations
 
@@ -19,11 +19,4 @@ def encoded(text, reason):
 @pytest.mark.parametrize("reason", Reason)
 def test_a_misleading_message_does_not_change_the_reason(reason):
     message = encoded("the key 'not responding' was refused", reason)
-    assert decode_failure(message, JUDGE).reason is refusal_of(message).reason is reason
-
-
-@pytest.mark.parametrize("reason", [Reason.WRONG_CLOCK, Reason.NOT_RESPONDING, Reason.OTHER])
-def test_a_reason_survives_a_released_node_that_drops_the_field(reason):
-    message = encoded("new words", reason)
-    message.ClearField("reason")
     assert decode_failure(message, JUDGE).reason is refusal_of(message).reason is reason
