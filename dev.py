@@ -110,7 +110,7 @@ def take_fitting_python(argv: list[str]) -> None:
 def stamp_of() -> str:
     """Return a fingerprint of the inputs of the environment."""
     digest = hashlib.sha256(f"{sys.version_info[:3]} {PYTHON} {ROOT}\n".encode())
-    for path in (LOCKS["dev"], ROOT / "pyproject.toml", *sorted(ROOT.glob("kvnode/**/*.c"))):
+    for path in (LOCKS["dev"], ROOT / "pyproject.toml"):
         digest.update(path.read_bytes())
     return digest.hexdigest()
 

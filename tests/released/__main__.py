@@ -11,7 +11,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.support.processes.releases import RELEASES, ROOT, unpack
+from tests.support.processes.releases import LATEST, ROOT, unpack
 
 SUITES = (
     ("tests/property/test_merges.py", "tests/unit/cli", "tests/unit/client"),
@@ -23,9 +23,8 @@ _HERE = Path(__file__).parent
 
 
 def main(arguments):
-    *_, latest = RELEASES.values()
     with tempfile.TemporaryDirectory(prefix="kvnode-released-") as directory:
-        tree = unpack(latest, Path(directory), ".", *(f":!{each}" for each in SOURCE)).path
+        tree = unpack(LATEST, Path(directory), ".", *(f":!{each}" for each in SOURCE)).path
         for each in SOURCE:
             shutil.copytree(ROOT / each, tree / each)
         shutil.copy(_HERE / "plugin.py", tree / "explanations.py")

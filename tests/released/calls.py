@@ -1,7 +1,7 @@
-"""Checks that no call which succeeds on a release fails with today's code.
+"""Checks that no call which succeeds on the latest release fails with today's code.
 
 The table of calls runs through each fault with the default settings: once with the client and the
-nodes of each release, and once with today's. KVNODE_ROWS selects rows by a regular expression.
+nodes of the release, and once with today's. KVNODE_ROWS selects rows by a regular expression.
 """
 
 from __future__ import annotations
@@ -22,15 +22,13 @@ from typing import NamedTuple
 
 from tests.released.recording import CHECK, COLUMNS, NO_FAULT, ROWS
 from tests.support.call_table.rounds import selected
-from tests.support.processes.releases import RELEASES, ROOT, TODAY, Tree, unpack
+from tests.support.processes.releases import LATEST, ROOT, TODAY, Tree, unpack
 
 REPEATS, COPIES = 2, 4
 """A call that races with a fault can succeed on the release by chance. Before a difference counts,
 the release therefore suffers that fault `REPEATS` more times, each with `COPIES` of the call.
 Today's code gets no second chance.
 """
-_OLDEST = "0.6.0"
-"""The first release whose test kit can run the table."""
 _RECORD = "from tests.released.recording import record; record(*sys.argv[1:])"
 
 
@@ -53,7 +51,7 @@ class Failure(NamedTuple):
 
 
 class Comparison(NamedTuple):
-    """The result for one release.
+    """The result of a comparison.
 
     Attributes:
         compared: The number of cells, each a row and a fault, whose call succeeds on the release.
@@ -166,11 +164,7 @@ def report(release: str, found: Comparison) -> str:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser("python3 dev.py released calls", description=__doc__)
-    releases, faults = [*RELEASES], [name for name in COLUMNS if name != NO_FAULT]
-    parser.add_argument(
-        "--releases", nargs="+", choices=releases[releases.index(_OLDEST) :],
-        default=releases[-1:], metavar="VERSION", help="%(choices)s (default: the latest)",
-    )  # fmt: skip
+    faults = [name for name in COLUMNS if name != NO_FAULT]
     parser.add_argument(
         "--faults", nargs="+", choices=faults, default=faults, metavar="FAULT",
         help="%(choices)s (default: all)",
@@ -179,22 +173,18 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Compare today's code with each release, and return the exit status."""
+    """Compare today's code with the latest release, and return the exit status."""
     parser, began = _parser(), time.monotonic()
     options = parser.parse_args(arguments)
     if not (rows := [row.name for row in selected(ROWS.values())]):
         parser.error("KVNODE_ROWS matches no row")
     with tempfile.TemporaryDirectory(prefix="kvnode-released-") as directory:
-        trees = {x: unpack(RELEASES[x], Path(directory, x)) for x in options.releases}
+        tree = unpack(LATEST, Path(directory))
         today = _run(TODAY, dict.fromkeys([NO_FAULT, *options.faults], rows))
-        results = {
-            name: compare(partial(_run, tree), today, options.faults, rows)
-            for name, tree in trees.items()
-        }
-    for name, found in results.items():
-        print(f"\n{report(name, found)}")
+        found = compare(partial(_run, tree), today, options.faults, rows)
+    print(f"\n{report(LATEST.name, found)}")
     print(f"\nThe comparison took {time.monotonic() - began:.0f} s.")
-    return int(any(found.breaks or found.missed for found in results.values()))
+    return int(bool(found.breaks or found.missed))
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Runs the table of calls with the client and the nodes of the version that this process imports.
 
-calls.py starts this module once for each version, so it may use only what the releases have too.
+calls.py starts this module once for each version, so it may use only what the release has too.
 """
 
 import json

@@ -54,8 +54,8 @@ def test_a_step_is_broken_if_it_fails_only_today(released, today, broken):
 def test_one_failure_today_is_a_break_and_only_the_release_runs_again():
     found = compared(release := Release(GOOD), GOOD, FAILED, GOOD)
     assert release.plans[1:] == [{"pause": ["push"] * COPIES}] * REPEATS
-    assert report("0.6.0", found).splitlines() == [
-        "2 calls succeed on 0.6.0, and 1 of them fail today.",
+    assert report("0.8.0", found).splitlines() == [
+        "2 calls succeed on 0.8.0, and 1 of them fail today.",
         "  pause, the call (1): Uncertain(no response)",
         "      push",
     ]
@@ -64,7 +64,7 @@ def test_one_failure_today_is_a_break_and_only_the_release_runs_again():
 def test_a_call_that_succeeded_on_the_release_by_chance_is_reported_as_a_race():
     found = compared(Release(GOOD, GOOD, FAILED), FAILED)
     assert (found.breaks, [each.row for each in found.races]) == ([], ["push"])
-    assert "sometimes on 0.6.0 too" in report("0.6.0", found)
+    assert "sometimes on 0.8.0 too" in report("0.8.0", found)
 
 
 def test_a_call_that_the_release_lacks_is_not_compared():
@@ -79,7 +79,7 @@ def test_a_call_that_the_fault_has_missed_proves_nothing():
     assert compared(Release(GOOD), WRONG, was_hit=False).breaks
 
 
-@pytest.mark.parametrize("arguments", [["--releases", "0.5.0"], ["--faults", "flood"], []])
+@pytest.mark.parametrize("arguments", [["--faults", "flood"], []])
 def test_a_selection_that_cannot_run_is_rejected(arguments, monkeypatch, capsys):
     monkeypatch.setenv("KVNODE_ROWS", "no such row")
     with pytest.raises(SystemExit, match="2"):

@@ -1,7 +1,6 @@
 """The released versions of kvnode, and how tests run their code.
 
-A release is unpacked from the repository's history and runs with today's packages, without the
-optional C extension.
+A release is unpacked from the repository's history and runs with today's packages.
 """
 
 from __future__ import annotations
@@ -42,8 +41,11 @@ RELEASES = {
         Release("0.5.0", "f36206de", "0.5.0", (*_SECOND_KINDS, "conditionals", "typed_keys")),
         Release("0.6.0", "e3bd5900", "0.6.0", (*_SECOND_KINDS, "conditionals", "typed_keys")),
         Release("0.7.0", "ba893165", "0.7.0", (*_SECOND_KINDS, "conditionals", "typed_keys")),
+        Release("0.8.0", "9dce71d9", "0.8.0", (*_SECOND_KINDS, "conditionals", "typed_keys")),
     )
 }
+*_, LATEST = RELEASES.values()
+"""The baseline of all comparisons, and the only release that runs together with today's code."""
 
 _USE_TREE = """
 import sys

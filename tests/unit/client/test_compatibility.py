@@ -5,7 +5,7 @@ import shutil
 import griffe
 import pytest
 
-from tests.support.processes.releases import RELEASES, ROOT, unpack
+from tests.support.processes.releases import LATEST, ROOT, unpack
 
 pytestmark = pytest.mark.slow
 
@@ -26,8 +26,7 @@ def breaks(released, tree):
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory):
-    *_, latest = RELEASES.values()
-    return load(unpack(latest, tmp_path_factory.mktemp("release")).path)
+    return load(unpack(LATEST, tmp_path_factory.mktemp("release")).path)
 
 
 def test_every_public_name_and_signature_of_the_latest_release_still_works(released):
