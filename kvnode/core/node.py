@@ -100,7 +100,7 @@ from kvnode.core.requests.quorum.own_copy import OwnCopy
 from kvnode.core.requests.quorum.refusals import CLOCK_IS_OFF
 from kvnode.core.requests.scan.coordinator import ScanCoordinator
 from kvnode.core.requests.scan.slices import SliceReader
-from kvnode.core.ring.features import FeatureLevel, PeerLevels
+from kvnode.core.ring.features import PeerLevels
 from kvnode.core.ring.topology import Topology
 from kvnode.core.settings import Limits
 from kvnode.core.tasks.failures import JobFailures, JobName
@@ -167,7 +167,7 @@ class Node:
         proofs = proofs or UnprovenPartitions(number, topology, self.proposer.voter.store_id)
         self.replica = Replica(
             number, actor, topology, self.clock, node_clock,
-            trees=trees, proofs=proofs, conflicts=conflicts, peer_levels=self.peer_levels,
+            trees=trees, proofs=proofs, conflicts=conflicts,
             marks=marks,
         )  # fmt: skip
         self.replica.journal.origin = JournalOrigin(self.proposer.voter.store_id)
@@ -442,10 +442,7 @@ class Node:
                     break
         if replica.narrow:
             event = reject_misrouted(replica, event, out)
-        as_ranges = len(event.writes) > 1 and self.peer_levels.supports(
-            sender, FeatureLevel.ACK_RANGES
-        )
-        for write in apply_ordinary_puts(replica, event, now, out, as_ranges=as_ranges):
+        for write in apply_ordinary_puts(replica, event, now, out):
             if write.id <= OPERATION_ID_MAX:
                 self._serve_write(sender, write, out, now)
             elif not self._serve_job(self._serve_write, sender, write, out, now):
@@ -596,7 +593,6 @@ class Node:
             case PeerBallots(sender, ballots):
                 self.proposer.on_ballots(sender, ballots, self.replica.batch, self._out)
             case PeerStatus(sender, status):
-                self.contact.on_status(sender)
                 self.jobs.run(self.rebalancer.job, self.rebalancer.on_status, sender, status)
             case ConflictsRestored():
                 restore(self.replica, event, self._out)
@@ -622,7 +618,7 @@ class Node:
     def _follow_clocks(self) -> None:
         """Pass the latest comparison of the clocks on to the parts that act on it."""
         skews, why = self.skews, ""
-        self.coordinator.on_wrong_clocks(skews.refusing(self.replica.peer_levels))
+        self.coordinator.on_wrong_clocks(skews.wrong)
         self.replica.behind_ms = skews.behind_ms
         if skews.is_off:
             why = f"{CLOCK_IS_OFF} (it is {skews.describe(self.number, self.topology)})"

@@ -857,10 +857,7 @@ class ReplicaWrites(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     FALLBACK_FOR_FIELD_NUMBER: _builtins.int
-    IN_RUNS_FIELD_NUMBER: _builtins.int
     ADMITTED_FIELD_NUMBER: _builtins.int
-    in_runs: _builtins.bool
-    """Always set, for release 0.2.0: the sender accepts acknowledgement ranges."""
     @_builtins.property
     def id(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -901,12 +898,11 @@ class ReplicaWrites(_message.Message):
         kind: _abc.Iterable[_builtins.int] | None = ...,
         version: _abc.Iterable[_builtins.int] | None = ...,
         fallback_for: _abc.Iterable[_builtins.int] | None = ...,
-        in_runs: _builtins.bool = ...,
         admitted: _abc.Iterable[_builtins.bool] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admitted", b"admitted", "fallback_for", b"fallback_for", "id", b"id", "in_runs", b"in_runs", "key", b"key", "kind", b"kind", "record", b"record", "timeout_ms", b"timeout_ms", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admitted", b"admitted", "fallback_for", b"fallback_for", "id", b"id", "key", b"key", "kind", b"kind", "record", b"record", "timeout_ms", b"timeout_ms", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

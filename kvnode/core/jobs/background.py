@@ -111,7 +111,7 @@ class Background:
             runner, hints, limits, fallback, number=replica.number, alarms=replica.alarms
         )
         self.responder = ExchangeResponder(
-            runner, holdings, replica.peer_levels,
+            runner, holdings,
             on_peer_floors=self._on_peer_clocks, keeps_for=self._keeps_for, alarms=replica.alarms,
         )  # fmt: skip
         self.schedule = ExchangeSchedule(

@@ -31,7 +31,6 @@ from kvnode.core.replica.replaced_values import REPLACED, REPLACED_END, Replaced
 from kvnode.core.replica.replica import Replica
 from kvnode.core.requests.latches.requester import Latches
 from kvnode.core.requests.quorum.coordinator import Coordinator
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.topology import Consistency, Keyspace
 from kvnode.core.settings import Limits
 from kvnode.core.tasks.failures import JobName
@@ -91,7 +90,7 @@ class PartRemover(Service):
     @property
     def removable_bytes(self) -> int:
         """The size of the values whose parts `hurry` is expected to remove."""
-        if not self._entries or not self._is_cluster_ready() or self._is_mixed():
+        if not self._entries or not self._is_cluster_ready():
             return 0
         return sum(
             value.size for card, value in self._entries.items() if card not in self._retry_at
@@ -134,10 +133,6 @@ class PartRemover(Service):
         self._retry_at.pop(card, None)
         self.hurried.discard(card)
 
-    def _is_mixed(self) -> bool:
-        members = self._replica.topology.active_members
-        return bool(self._replica.peer_levels.lacking(FeatureLevel.PROMPT_PART_REMOVAL, members))
-
     def _is_cluster_ready(self) -> bool:
         members = self._replica.topology.active_members
         are_all_up = all(self._is_healthy(member.number) for member in members)
@@ -146,13 +141,12 @@ class PartRemover(Service):
     def _due(self) -> list[tuple[StorageKey, ReplacedValue]]:
         replica, now_ms = self._replica, self.tick.wall_ms
         is_full = any(report.disk for report in replica.space.reports.values())
-        is_mixed = self._is_mixed()
         due = []
         for card, value in self._entries.items():
             if is_full or card in self.hurried:
                 delay_ms = self._limits.cleanup_grace_ms
             else:
-                delay_ms = UPLOAD_MS if value.has_lost or is_mixed else grace_ms(self._limits)
+                delay_ms = UPLOAD_MS if value.has_lost else grace_ms(self._limits)
             late_ms = now_ms - value.replaced_ms - delay_ms
             if late_ms >= 0 and self.now >= self._retry_at.get(card, 0):
                 owners = self._fallback.owners_of(value.key)

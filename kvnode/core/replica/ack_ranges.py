@@ -26,12 +26,11 @@ _NOTHING = Encoded(b"")
 
 
 def apply_ordinary_puts(
-    replica: Replica, event: PeerRequests, now: Instant, out: Outbox, *, as_ranges: bool
+    replica: Replica, event: PeerRequests, now: Instant, out: Outbox
 ) -> Iterator[ReplicaWrite]:
     """Apply and acknowledge the puts that can take the fast path, which decodes no record.
 
-    All other writes are yielded in order, for the caller to apply. Without `as_ranges`, each put
-    gets a reply of its own, as nodes before release 0.3.0 require.
+    All other writes are yielded in order, for the caller to apply.
     """
     # Each range is [first id, last id, whether any of its records is not yet synced to disk,
     # whether the replica is unproven for its keys].
@@ -41,9 +40,7 @@ def apply_ordinary_puts(
         is_unproven = replica.proofs.is_missed and replica.may_lack_writes(write.key)
         if not (is_due and replica.accept_without_decoding(write)):
             yield write
-        elif (
-            ranges and as_ranges and write.id == ranges[-1][1] + 1 and is_unproven == ranges[-1][3]
-        ):
+        elif ranges and write.id == ranges[-1][1] + 1 and is_unproven == ranges[-1][3]:
             ranges[-1][1:3] = write.id, ranges[-1][2] or replica.is_dirty(write.key)
         else:
             ranges.append([write.id, write.id, replica.is_dirty(write.key), is_unproven])

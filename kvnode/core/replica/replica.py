@@ -48,7 +48,6 @@ from kvnode.core.replica.record_store import UnreadableRecord as UnreadableRecor
 from kvnode.core.replica.sibling_limit import check_share, limit_siblings, log_given_up
 from kvnode.core.replica.space import Space
 from kvnode.core.replica.tombstones import superseded, without_live_states
-from kvnode.core.ring.features import PeerLevels
 from kvnode.core.ring.topology import Topology
 from kvnode.core.versions.context import open_watermark
 from kvnode.core.versions.duplicates import drop_duplicates
@@ -129,7 +128,7 @@ class Replica(RecordStore):
 
     __slots__ = (
         "_issuer", "_partition_shift", "behind_ms", "clock", "has_repair_space",
-        "has_reserve", "is_behind", "losses", "narrow", "newest_member", "number", "peer_levels",
+        "has_reserve", "is_behind", "losses", "narrow", "newest_member", "number",
         "refuses", "round_trips_us", "space", "topology",
     )  # fmt: skip
 
@@ -144,7 +143,6 @@ class Replica(RecordStore):
         trees: HashTrees | None = None,
         proofs: UnprovenPartitions | None = None,
         conflicts: ConflictLog | None = None,
-        peer_levels: PeerLevels | None = None,
         marks: PaxosMarks | None = None,
     ) -> None:
         """Start with the state that was loaded from disk. The defaults describe an empty store."""
@@ -168,8 +166,7 @@ class Replica(RecordStore):
         """How far this node's clock is known to be behind the cluster's time. A peer's write is not
         refused for a timestamp that only seems to be in the future.
         """
-        self.peer_levels = peer_levels or PeerLevels(number)
-        self.space = Space(number, lambda: self.topology, self.live_bytes, self.peer_levels)
+        self.space = Space(number, lambda: self.topology, self.live_bytes)
         self.round_trips_us: dict[NodeNumber, int] = {}
         """The latest measured round trip to each peer in another region."""
         self.refuses: Status | None = None

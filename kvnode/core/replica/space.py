@@ -17,7 +17,6 @@ from enum import IntEnum
 from kvnode.core.messages.background import SpaceReport
 from kvnode.core.messages.events import ErrorCode, Instant, NodeNumber, Outbox
 from kvnode.core.replica.live_bytes import LiveBytes
-from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.ring.quorums import Quorum, Scope, are_met, majority, write_quorums
 from kvnode.core.ring.scopes import node_scope
 from kvnode.core.ring.topology import Evict, Keyspace, Topology
@@ -45,19 +44,15 @@ class Space:
     """This node's knowledge of where data can be added."""
 
     __slots__ = (
-        "_full_at", "_levels", "_live_bytes", "_now", "_number", "_reports_at", "_topology", "disk",
+        "_full_at", "_live_bytes", "_now", "_number", "_reports_at", "_topology", "disk",
         "has_been_full", "is_healthy", "reports", "reserve_used",
     )  # fmt: skip
 
     def __init__(
-        self,
-        number: NodeNumber,
-        topology: Callable[[], Topology],
-        live_bytes: LiveBytes,
-        levels: PeerLevels,
+        self, number: NodeNumber, topology: Callable[[], Topology], live_bytes: LiveBytes
     ) -> None:
         self._number, self._topology = number, topology
-        self._live_bytes, self._levels = live_bytes, levels
+        self._live_bytes = live_bytes
         self.is_healthy: Callable[[NodeNumber], bool] = lambda _: True
         self.reports: dict[NodeNumber, SpaceReport] = {}
         """The reports of the nodes that lack space, which may include this one."""
@@ -91,8 +86,7 @@ class Space:
         self.on_report(self._number, report)
         self._reports_at = now + REPORT_INTERVAL_US
         for peer in [member.number for member in self._topology().members]:
-            is_informed = self._levels.supports(peer, FeatureLevel.WHOLE_COMMANDS)
-            if peer != self._number and is_informed and self.is_healthy(peer):
+            if peer != self._number and self.is_healthy(peer):
                 out.send(peer, report)
 
     def on_report(self, node: NodeNumber, report: SpaceReport) -> None:

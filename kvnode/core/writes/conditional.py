@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from kvnode.core.base.codes import ErrorCode
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.writes.operation import Operation
 from kvproto.formats.conditional import Action, ConditionalRequest, decode_request, encode_request
 from kvproto.formats.reasons import Reason
@@ -35,7 +34,6 @@ class Conditional(Operation):
     declined: tuple[Declined, ...] = ()
     """The replicas to which this node has already offered the operation. It is never sent."""
 
-    feature, feature_name = FeatureLevel.CONDITIONAL_WRITES, "conditional writes"
     reveals_value = True
     may_forward_twice = False  # One proposer could report a failure while the other succeeds.
 

@@ -19,7 +19,6 @@ from fractions import Fraction
 
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX, COUNTER_WRITERS_KEPT, EXPIRES_MS_MAX
 from kvnode.core.keys import is_member
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.typed_keys import wrong_type
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Dot, Record, covers_all
 from kvnode.core.versions.record import EncodedChange, compiled, decode_pairs, vector_of
@@ -78,9 +77,9 @@ class Increment(Operation):
     suspect_writer: int = 0
     """The writer, if its total may include increments from before a flush of the keyspace.
 
-    Clients of release 0.2.0 keep their totals across a flush. If r replicas do not know such a
-    writer, the result says that the id is taken. The client then repeats the increment as a new
-    writer.
+    A request that names no generation of the keyspace may come from such a writer. If r replicas do
+    not know the writer, the result says that the id is taken. The client then repeats the increment
+    as a new writer.
     """
     prefers_first_replica: bool = False
     """Whether the key's first healthy replica should coordinate. It is never sent.
@@ -90,7 +89,6 @@ class Increment(Operation):
     """
 
     reveals_value = True
-    feature, feature_name = FeatureLevel.COUNTERS, "counters and touches"
 
     @property
     def amount(self) -> Amount:
@@ -250,7 +248,7 @@ class Increment(Operation):
         A late retry of an increment that is already counted sets no expiry, because a put or a
         touch (a TTL update) may have removed the expiry since.
         """
-        # Nodes of releases up to 0.2.0 store "never expires" as the largest possible expiry.
+        # Records of releases up to 0.2.0 store "never expires" as the largest possible expiry.
         has_expiry = count.base is not None and 0 < count.base.expires_ms < EXPIRES_MS_MAX
         if has_expiry or not self.expires_ms:
             return False

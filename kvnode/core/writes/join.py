@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.versions.dvvset import Record, with_versions, without_version
 from kvnode.core.versions.types.base import Crdt, State
 from kvnode.core.versions.types.counter import COUNTER
@@ -25,7 +24,6 @@ class Join(Operation):
     value: bytes
     """The tag of the value type, followed by the encoded state."""
 
-    feature, feature_name = FeatureLevel.TYPED_KEYS, "hashes, sets, lists and the other data types"
     requires_replica = True
 
     @classmethod

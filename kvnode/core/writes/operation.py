@@ -20,7 +20,6 @@ from kvnode.core.base.codes import WriteKind
 from kvnode.core.base.instants import Instant
 from kvnode.core.base.moment import PRESENT, Moment
 from kvnode.core.keys import StorageKey
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version
@@ -152,12 +151,8 @@ class Operation:
     """Whether the operation is allowed on a full disk."""
     reveals_value: ClassVar[bool] = False
     """Whether the result reveals the key's value, so that the client also needs read permission."""
-    feature: ClassVar[FeatureLevel | None] = None
-    """The feature level that every node must support before this operation is allowed, or None if
-    all releases support the operation.
-    """
-    feature_name: ClassVar[str] = ""
-    """The name of the required feature, for the error that a cluster with older nodes returns."""
+    is_plain: ClassVar[bool] = False
+    """Whether the operation is a put or a delete, which skips the routing rules of the others."""
     requires_replica: ClassVar[bool] = False
     """Whether only a replica may coordinate the operation, and never a fallback node."""
     requires_read: ClassVar[bool] = False

@@ -57,6 +57,7 @@ class _Overwrite(Operation):
 
     __slots__ = ()
 
+    is_plain = True
     is_tombstone: ClassVar[bool] = False
 
     def should_read(self, write: ClientWrite, record: Record, now_ms: int) -> bool:

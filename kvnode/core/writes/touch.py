@@ -13,7 +13,6 @@ from dataclasses import dataclass
 
 from kvnode.core.base.codes import WriteKind
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version, covers_all, join
 from kvnode.core.versions.hlc import Timestamp, timestamp
 from kvnode.core.versions.merge import sync
@@ -52,7 +51,6 @@ class Touch(Operation):
 
     expires_ms: int
 
-    feature, feature_name = FeatureLevel.COUNTERS, "counters and touches"
     requires_read = requires_replica = True
 
     def outcome_without_write(

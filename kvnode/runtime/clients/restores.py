@@ -98,7 +98,7 @@ def check_typed_writes(validator: Validator, writes: Sequence[Write], latest_ms:
     require(Role.WRITE, typed[0].keyspace or DEFAULT_KEYSPACE)
     if older := validator.peer_levels.lacking(FeatureLevel.TYPED_KEYS, validator.topology.members):
         raise InvalidOperation(
-            f"{older[0]} runs a version that does not support {Join.feature_name}: upgrade all "
+            f"{older[0]} runs a version that does not support the data types: upgrade all "
             "nodes before you restore them",
             ErrorCode.INVALID_REQUEST,
         )

@@ -316,7 +316,6 @@ def parse_hello(data: bytes) -> peer_pb2.PeerFrame:
 
 def _encode_writes(columns: peer_pb2.ReplicaWrites, group: list[Any], now: Instant) -> None:
     """Fill all columns except the records, which the caller adds because they may be large."""
-    columns.in_runs = True  # Release 0.2.0 reads this instead of the feature level.
     ids, keys, _, deadlines, kinds, versions, owners, admitted = zip(*group, strict=True)
     columns.id.extend(ids)
     columns.key.extend(keys)

@@ -7,13 +7,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 from itertools import count
-from types import SimpleNamespace
 
 import pytest
 
 from kvnode.core.base.log_shares import Share
 from kvnode.core.jobs.journal import handoff
-from kvnode.core.ring.features import CURRENT_LEVEL
 from kvnode.core.ring.membership import RemoveNode
 from tests.sim.run import run
 from tests.sim.scenarios.feed_stage import KEY, SINGLE, STRICT, FeedStage
@@ -118,16 +116,11 @@ def test_journal_that_is_copied_in_many_parts_is_delivered_whole(monkeypatch):
     assert len(stage.view.latest) == 41
 
 
-@pytest.mark.parametrize("obstacle", ["no space", "older release"])
-def test_removal_proceeds_and_expires_a_cursor_if_no_member_can_be_an_heir(obstacle, monkeypatch):
+def test_removal_proceeds_and_expires_a_cursor_if_no_member_can_be_an_heir():
     stage = FeedStage(keyspace=SINGLE)
     stage.put(b"unread")
-    if obstacle == "older release":
-        newer = SimpleNamespace(JOURNAL_COPIES=CURRENT_LEVEL + 1)
-        monkeypatch.setattr(handoff, "FeatureLevel", newer)
-    else:
-        for host in stage.world.hosts.values():
-            host.incarnation.replica.journal.share = Share(0)
+    for host in stage.world.hosts.values():
+        host.incarnation.replica.journal.share = Share(0)
     stage.rebalance(RemoveNode(f"n{stage.nodes[0]}"))
     stage.check()
     assert stage.workloads.outcomes()["consume expired"] == 1

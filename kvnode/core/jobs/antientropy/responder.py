@@ -22,7 +22,6 @@ from kvnode.core.base.batch import Family
 from kvnode.core.base.local_store import Page
 from kvnode.core.jobs.antientropy.closing import NO_REPORT, BallotCloser, PaxosReport
 from kvnode.core.jobs.antientropy.exchange import PAGE, KeyPage, SharedRanges, shared, visited
-from kvnode.core.jobs.antientropy.legacy_guard import LegacyGuard
 from kvnode.core.jobs.antientropy.region_lag import RegionLag
 from kvnode.core.jobs.antientropy.traces import TraceCopier
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
@@ -51,7 +50,6 @@ from kvnode.core.replica.hash_trees import (
 from kvnode.core.replica.node_clock import BadClockReport, ClockReport, NodeClock
 from kvnode.core.replica.proofs import UnprovenPartitions
 from kvnode.core.replica.replica import Replica
-from kvnode.core.ring.features import PeerLevels
 from kvnode.core.ring.topology import Topology
 from kvnode.core.tasks.failures import JobName
 from kvnode.core.tasks.runner import Runner, TaskGroup
@@ -237,7 +235,6 @@ class ExchangeResponder(Service):
         self,
         runner: Runner,
         holdings: Holdings,
-        peer_levels: PeerLevels,
         *,
         on_peer_floors: OnPeerClock,
         keeps_for: Callable[[NodeNumber], bool],
@@ -248,7 +245,6 @@ class ExchangeResponder(Service):
         Args:
             runner: Runs the tasks.
             holdings: The local state that is compared.
-            peer_levels: The features that the peers' releases support.
             on_peer_floors: Receives each node clock that a peer reports.
             keeps_for: Returns whether this node holds data, such as hints, that a node may lack.
             alarms: The list to which messages for the operator are added.
@@ -256,7 +252,6 @@ class ExchangeResponder(Service):
         super().__init__(runner)
         self._holdings = holdings
         self._on_peer_clocks = on_peer_floors
-        self._legacy = LegacyGuard(peer_levels)
         self._scans: TaskGroup[object] = self.new_group()
         self._compared: dict[tuple[NodeNumber, Partition], _Comparison] = {}
         self._keeps_for = keeps_for
@@ -407,10 +402,6 @@ class ExchangeResponder(Service):
         # A peer in another region runs four times as many exchanges at once.
         most = 4 * _SCANS_MAX if self._holdings.topology().is_multi_region else _SCANS_MAX
         if view is None or len(self._scans) >= most:
-            self._refuse(peer, request, out)
-            return
-        if self._legacy.must_refuse(peer, request):
-            self.alarms += self._legacy.alarms_for(peer)
             self._refuse(peer, request, out)
             return
         if not request.limit and is_storage_key(request.start):

@@ -29,7 +29,6 @@ from kvnode.core.replica.live_bytes import KeyspaceBytes
 from kvnode.core.replica.replica import Replica
 from kvnode.core.requests.latches.requester import Latches
 from kvnode.core.requests.quorum.coordinator import Coordinator
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.topology import Evict, Keyspace
 from kvnode.core.settings import Limits
 from kvnode.core.tasks.failures import JobName
@@ -191,7 +190,7 @@ class Evictor(Service):
             leader, victims = self._leaders.unsent.popitem()
             if leader == self._replica.number:
                 self._lead(victims)
-            elif self._replica.peer_levels.supports(leader, FeatureLevel.SIZE_LIMITS):
+            else:
                 self.tick.out.send(leader, EvictKeys(tuple(victims)))
 
     def _lead(self, victims: Iterable[Victim]) -> None:

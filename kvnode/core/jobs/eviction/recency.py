@@ -21,7 +21,6 @@ from kvnode.core.keys import StorageKey
 from kvnode.core.messages.background import KeysUsed
 from kvnode.core.replica.replica import Replica
 from kvnode.core.requests.quorum.coordinator import Coordinator
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.tasks.steps import Tick
 
 SLOTS = 1 << 21
@@ -76,7 +75,7 @@ class Recency:
             if node == replica.number:
                 self.note(used, tick.wall_ms)
             elif coordinator.is_healthy(node):
-                self._send(node, used, tick)
+                tick.out.send(node, used)
             else:
                 self.note(used, tick.wall_ms)  # This node may be no replica of these keys.
                 self._mark_missed(node, some)
@@ -102,13 +101,9 @@ class Recency:
             del self._missed[peer]
         if slots and is_member:
             ages_ms = [max(0, tick.wall_ms - self.times[each]) for each in slots]
-            self._send(peer, KeysUsed(tuple(slots), tuple(ages_ms)), tick)
+            tick.out.send(peer, KeysUsed(tuple(slots), tuple(ages_ms)))
 
     def _mark_missed(self, peer: int, hashes: Iterable[int]) -> None:
         marks = self._missed[peer] = self._missed.get(peer) or bytearray(SLOTS)
         for each in hashes:
             marks[each % SLOTS] = 1
-
-    def _send(self, peer: int, used: KeysUsed, tick: Tick) -> None:
-        if self._replica.peer_levels.supports(peer, FeatureLevel.SIZE_LIMITS):
-            tick.out.send(peer, used)

@@ -26,7 +26,6 @@ from kvnode.core.messages.journal import JournalCopy, JournalResponse, JournalSo
 from kvnode.core.replica.journal import KeyspaceJournal
 from kvnode.core.replica.journal_format import block_key, blocks_after, copy_name, last_position
 from kvnode.core.replica.replica import Replica
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.member_status import has_left_partitions
 from kvnode.core.tasks.failures import JobName
 from kvnode.core.tasks.runner import Runner
@@ -150,7 +149,6 @@ class JournalHandoff(Service):
             for member in topology.members
             if member.stays
             and self._is_healthy(member.number)
-            and self._replica.peer_levels.supports(member.number, FeatureLevel.JOURNAL_COPIES)
             and self._failures[member.number] < _FAILURES_MAX
         ]
         regions = topology.region_of

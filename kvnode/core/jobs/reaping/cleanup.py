@@ -15,9 +15,9 @@ first replica of a partition runs a round over the entries that are due:
 A typed key whose members need a sweep is handed to the runtime after step 2
 (kvnode.core.jobs.reaping.typed_work). Steps 3 and 4 follow once its header says that it is swept.
 
-A round runs only while every member is up and supports cleanup, and no data is moving. Expelled
-members are left out of every step. A round can be abandoned at any point: a queue entry stays until
-its record changes, and anti-entropy delivers a cleaned state that a replica has missed.
+A round runs only while every member is up and no data is moving. Expelled members are left out of
+every step. A round can be abandoned at any point: a queue entry stays until its record changes, and
+anti-entropy delivers a cleaned state that a replica has missed.
 See docs/internals/anti-entropy.md.
 """
 
@@ -41,7 +41,6 @@ from kvnode.core.messages.events import (
 )
 from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.replica.tombstones import CLEANUP, due_at, due_time, key_at, queued
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.settings import Limits
 from kvnode.core.tasks.failures import JobName
 from kvnode.core.tasks.request_tags import job_tag
@@ -89,12 +88,6 @@ def has_all_replicas(replied: Sequence[NodeNumber], replicas: Sequence[NodeNumbe
     return all(node in replied for node in replicas)
 
 
-def members_without_cleanup(replica: Replica) -> list[str]:
-    """Return the ids of the members that are not known to support the cleanup of CRDT records."""
-    members = replica.topology.active_members
-    return replica.peer_levels.lacking(FeatureLevel.CLEANUP, members, unknown=FeatureLevel.V0_1)
-
-
 class RecordCleanup(Service):
     """Cleans up the CRDT records of the partitions whose first replica this node is."""
 
@@ -126,13 +119,8 @@ class RecordCleanup(Service):
     def obstacles(self) -> list[tuple[NodeNumber, str]]:
         """Return the members whose state prevents any cleanup, each with the reason."""
         topology, own = self._replica.topology, self._replica.number
-        older = members_without_cleanup(self._replica)
-        found = []
-        for member in topology.active_members:
-            if not self._is_healthy(member.number):
-                found.append((member.number, "it is down"))
-            elif member.id in older:
-                found.append((member.number, "its version cannot clean up counters"))
+        members = [member.number for member in topology.active_members]
+        found = [(member, "it is down") for member in members if not self._is_healthy(member)]
         if topology.transfers or topology.altering:
             found.append((own, "rebalancing has not finished"))
         return found
@@ -166,7 +154,7 @@ class RecordCleanup(Service):
         self.restart()
 
     def on_scrubbed(self, records: Iterable[tuple[StorageKey, bytes]]) -> None:
-        """Queue the overdue records that the scrub has read. Releases up to 0.2.0 stored counters
+        """Queue the overdue records that the scrub has read. Stores up to 0.2.0 have counters
         without a queue entry. Also have the typed keys among them checked.
         """
         replica, latest = self._replica, CLEANUP + self.tick.wall_ms - self.grace_ms

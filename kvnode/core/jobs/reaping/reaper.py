@@ -36,7 +36,6 @@ from functools import partial
 from kvnode.core.base.batch import Family
 from kvnode.core.jobs.antientropy.closing import PaxosReport
 from kvnode.core.jobs.antientropy.responder import Holdings, PeerClocks
-from kvnode.core.jobs.reaping.cleanup import members_without_cleanup
 from kvnode.core.jobs.reaping.reap_proof import ReapBlocker as ReapBlocker
 from kvnode.core.jobs.reaping.reap_proof import ReapProof
 from kvnode.core.jobs.reaping.reaped_expiry import ReapedExpiry
@@ -85,11 +84,11 @@ _LATE_ANSWERS_US = 30_000_000
 """A response that is too late for its own pass still counts for the next one, for this long."""
 
 
-def may_reap_convergent(is_nothing_kept: bool, is_supported: bool) -> bool:
-    """Return whether the tombstone of a CRDT may be purged, given whether no member holds hints and
-    whether every member supports cleanup.
+def may_reap_convergent(is_nothing_kept: bool, has_hints: bool) -> bool:
+    """Return whether the tombstone of a CRDT may be purged, given whether all other members have
+    reported that they hold no hints, and whether this node holds any.
     """
-    return is_nothing_kept and is_supported
+    return is_nothing_kept and not has_hints
 
 
 def needs_check(key: StorageKey, record: Record) -> bool:
@@ -370,10 +369,7 @@ class Reaper(Service):
         elif self.proof.is_owner(key):
             is_nothing_kept = self.expiry.is_nothing_kept(partition)
             is_crdt = type_of(record).is_convergent
-            if is_crdt and not may_reap_convergent(
-                is_nothing_kept and not self._has_hints(),
-                not members_without_cleanup(self._replica),
-            ):
+            if is_crdt and not may_reap_convergent(is_nothing_kept, self._has_hints()):
                 self._leave(partition, name, self._replica.number, 0, 0)  # Retry in every pass.
                 return
             self._replica.remove(key, record, is_known_everywhere=is_nothing_kept)

@@ -31,7 +31,6 @@ from kvnode.core.membership.paxos.proposal import Proposal
 from kvnode.core.membership.paxos.proposer import Proposer
 from kvnode.core.messages.events import Instant, NodeNumber
 from kvnode.core.replica.replica import Replica
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.membership import Expel
 from kvnode.core.ring.quorums import majority
 from kvnode.core.ring.topology import Evict, Member, Topology
@@ -160,7 +159,6 @@ class Expeller(Service):
             witnesses >= majority(len(topology.voters))
             and can_spare(topology, away)
             and self._needs_space(self._absences[number])
-            and not self._replica.peer_levels.unconfirmed(FeatureLevel.EXPULSION, topology.members)
         )
 
     def _needs_space(self, absence: _Absence) -> bool:

@@ -21,7 +21,6 @@ from kvnode.core.messages.events import NodeNumber, Outbox
 from kvnode.core.replica.hints import Hints
 from kvnode.core.replica.replica import Replica
 from kvnode.core.requests.quorum.coordinator import Coordinator
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.tasks.runner import Runner, TaskGroup
 from kvnode.core.tasks.steps import Ask, Sleep, Steps
 
@@ -45,7 +44,6 @@ class ContactCheck:
         self._tasks: TaskGroup[NodeNumber] = TaskGroup(runner)
         self._awaited: dict[NodeNumber, ContactReport | None] = {}
         """The latest report, if any, of each reachable peer that has something outstanding."""
-        self._status_senders: set[NodeNumber] = set()
         self._update()
 
     @property
@@ -90,10 +88,6 @@ class ContactCheck:
         """Handle a change of the members."""
         self._update()
 
-    def on_status(self, peer: NodeNumber) -> None:
-        """Record that a peer's status report has arrived."""
-        self._status_senders.add(peer)
-
     def on_request(self, peer: NodeNumber, request: ContactRequest, out: Outbox) -> None:
         """Send a peer this node's report about it."""
         healthy = tuple(sorted(self._coordinator.reachable - self._coordinator.suspects))
@@ -103,7 +97,8 @@ class ContactCheck:
         pause_us = _FIRST_PAUSE_US
         while True:
             began = self._runner.tick.now
-            self._awaited[peer] = report = yield from self._request_report(peer)
+            responses = yield Ask({peer: ContactRequest(0)}, _TIMEOUT_US)
+            self._awaited[peer] = report = responses.get(peer)
             if report is not None and self._is_clear(report):
                 del self._awaited[peer]
             self._update()
@@ -122,17 +117,6 @@ class ContactCheck:
         crowding = len(self._awaited) // _PEERS_AT_FULL_RATE
         backoff_us = min(response_us * crowding * _PEERS_AT_FULL_RATE, _LONGEST_BACKOFF_US)
         return pause_us * (1 + crowding) + backoff_us
-
-    def _request_report(self, peer: NodeNumber) -> Steps[ContactReport | None]:
-        supports = self._replica.peer_levels.supports
-        if supports(peer, FeatureLevel.CONTACT_REPORTS):
-            responses = yield Ask({peer: ContactRequest(0)}, _TIMEOUT_US)
-            report: ContactReport | None = responses.get(peer)
-            return report
-        # An older release sends its status as soon as it reaches this node. 0.1.0 sends none.
-        if peer in self._status_senders or not supports(peer, FeatureLevel.TOPOLOGY_CHANGES):
-            return ContactReport(0, 0, (self._replica.number,))
-        return None
 
     def _update(self) -> None:
         topology, own = self._replica.topology, self._replica.number

@@ -24,7 +24,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kvnode.core.messages.events import Instant, NodeNumber, PeerClock
-from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.ring.topology import Topology
 from kvproto.text.formatting import abridged
 
@@ -145,22 +144,6 @@ class ClockSkews:
         if self.is_off or not (self.wrong and self._agreed_ms):
             return False
         return self.own_ms - min(self._agreed_ms) <= self._max_skew_ms
-
-    def refusing(self, levels: PeerLevels) -> frozenset[NodeNumber]:
-        """Return the nodes that coordinate no requests because of the clocks.
-
-        A node of an earlier release only counts clocks, so it also refuses on the right side of an
-        even split.
-        """
-        if not self.wrong:
-            return self.wrong
-        clocks = self._clocks()
-        return self.wrong.union(
-            node
-            for node in clocks
-            if not levels.supports(node, FeatureLevel.AGREED_TIMES)
-            and _is_outvoted(self._rivals(clocks[node], clocks), clocks)
-        )
 
     def is_compared(self, node: NodeNumber) -> bool:
         """Return whether a node is this one, or a reachable peer whose clock is known."""

@@ -68,7 +68,6 @@ from kvnode.core.requests.conditional.remnants import (
     register_beside_remnant,
 )
 from kvnode.core.requests.conditional.round import NOT_SET, Call, Phase, Round
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.membership import recovery_advice
 from kvnode.core.ring.quorums import Quorum
 from kvnode.core.ring.topology import Keyspace, Member
@@ -415,9 +414,7 @@ class KeyProposer:
         times = [call.attempt.at_ms or replica.wall_ms for call in batch]
         site = replica.site(key, at_ms=min(times, default=0))
         reaped, current = replica.marks.of(round_.partition).reaped, None
-        keeps_remnant = has_remnant(
-            key, record, site.now_ms
-        ) and not replica.peer_levels.unconfirmed(FeatureLevel.REMNANTS, replica.topology.members)
+        keeps_remnant = has_remnant(key, record, site.now_ms)
         try:
             if keeps_remnant:
                 state = register_beside_remnant(record, reaped, site, is_raw=round_.is_raw)

@@ -32,7 +32,6 @@ from kvnode.core.versions.paxos_note import (
 from kvnode.core.versions.receipts import latest_request
 from kvnode.core.versions.record import make_version
 from kvnode.core.versions.resolve import Confidence, decide
-from kvnode.core.versions.types.counter import COUNTER
 from kvnode.core.versions.types.table import (
     type_of,
     visible,
@@ -106,14 +105,7 @@ def _unsuitable_error(record: Record, now_ms: int) -> InvalidWrite:
     shown = visible(record, now_ms)[0]
     if (found := type_in(shown.value)) is not None:
         return InvalidWrite(wrong_type(found), Reason.WRONG_TYPE)
-    if type_of(record) is not COUNTER or not (
-        shown.is_tombstone or COUNTER.state_of(record.versions).is_plain()
-    ):
-        return InvalidWrite("the key is a counter, and counters have no conditional calls")
-    return InvalidWrite(
-        "the key was a counter or a typed key, and has no conditional calls until all nodes run "
-        "0.4.0 or later"
-    )
+    return InvalidWrite("the key is a counter, and counters have no conditional calls")
 
 
 def unsuitable(record: Record, resolve: Resolve, site: Site) -> ConditionalResult:

@@ -41,7 +41,6 @@ from kvnode.core.requests.feed.snapshot import SnapshotPage, are_journals_due, s
 from kvnode.core.requests.key_ranges import keys_of
 from kvnode.core.requests.quorum.internal_requests import INTERNAL
 from kvnode.core.requests.quorum.refusals import CLOCK_IS_OFF
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.scopes import reads_within
 from kvproto.formats.reasons import Reason
@@ -236,8 +235,7 @@ class FeedCall:
 
     def _request_copies(self, limit: int, at: Moment) -> None:
         # A cursor does not know the region of a member that came and went since its last page.
-        levels, members = self._local.replica.peer_levels, gaps.members_in(self._topology, "")
-        holders = [each for each in members if levels.supports(each, FeatureLevel.JOURNAL_COPIES)]
+        holders = gaps.members_in(self._topology, "")
         self._copies = CopySearch(self._cursor, self._topology, holders)
         for former, place in self._copies.places.items():
             request = self._journal_request(place, limit)._replace(member=former)

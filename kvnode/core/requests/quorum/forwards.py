@@ -1,10 +1,9 @@
 """Forwards writes to a node that can coordinate them: a replica of the key, or a fallback node.
 
 A write goes to a second node only if the first is suspected, disconnects, cannot reach a quorum,
-has a wrong clock or a full disk, or runs an older version that rejects the request as invalid. A
-node that replies that the topology has changed has not applied the write. The forwarding node has
-the new topology by then, and starts the write again without involving the client. It does the same
-if a node that was merely preferred refuses.
+or has a wrong clock or a full disk. A node that replies that the topology has changed has not
+applied the write. The forwarding node has the new topology by then, and starts the write again
+without involving the client. It does the same if a node that was merely preferred refuses.
 
 A conditional operation is never outstanding at two nodes, because one could report a failed
 condition while the other still succeeds. It goes to the next replica only after a refusal that had
@@ -38,9 +37,6 @@ _CANNOT_PROPOSE = (
     ErrorCode.CORRUPT_DATA,
     ErrorCode.STALE_EPOCH,
 )
-_UNSUPPORTED = "no reachable replica of the key supports this kind of write: "
-_RECOVERABLE = (Reason.TOO_MANY_SIBLINGS, Reason.FILL_INVALIDATED, Reason.WRITER_EXPIRED)
-"""The caller can recover from these refusals, even if they come from an outdated replica."""
 
 
 class Forwards:
@@ -100,13 +96,6 @@ class Forwards:
                 self._on_stale_epoch(op_id, op, node)
                 return
             reply = reply._replace(code=ErrorCode.UNAVAILABLE)
-        elif reply.code is ErrorCode.INVALID_REQUEST and not self._ops.is_up_to_date(node):
-            if self._try_another(op_id, op):
-                op.failed[node] = reply.outcome
-                return
-            message = _UNSUPPORTED + reply.message
-            reason = reply.reason if reply.reason in _RECOVERABLE else Reason.OTHER
-            reply = reply._replace(code=ErrorCode.UNAVAILABLE, message=message, reason=reason)
         if self._may_pass_elsewhere(op, reply) and self._try_another(op_id, op, only_replicas=True):
             op.failed[node] = reply.outcome
         else:

@@ -36,7 +36,6 @@ from kvnode.core.requests.quorum.read import ReadOp
 from kvnode.core.requests.quorum.routes import Routes
 from kvnode.core.requests.quorum.usage import Usage
 from kvnode.core.requests.quorum.write_op import WriteOp
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
 from kvproto.formats.replica_answers import UNREACHED
 from kvproto.policy.stragglers import Stragglers
@@ -275,10 +274,6 @@ class Operations:
     def slow_last(self, nodes: Iterable[NodeNumber]) -> list[NodeNumber]:
         """Return the candidates for a role in their order, but with the slow peers at the end."""
         return sorted(nodes, key=self.slow_peers.__contains__)
-
-    def is_up_to_date(self, node: NodeNumber) -> bool:
-        """Return whether a node supports all the write operations that this one does."""
-        return self._replica.peer_levels.supports(node, FeatureLevel.ALL_WRITE_OPERATIONS)
 
     def within(self, region: str | None, nodes: Iterable[NodeNumber]) -> list[NodeNumber]:
         """Return those of the nodes that are in a region."""

@@ -138,7 +138,7 @@ class WriteCoordinator:
     def _apply(self, origin: int, write: ClientWrite, route: WriteRoute) -> AppliedWrite | None:
         """Apply a write to this replica. Return None if it was refused, forwarded or postponed."""
         replica, operation = self._replica, write.operation
-        if operation.feature is not None and self._diverts(origin, write):
+        if not operation.is_plain and self._diverts(origin, write):
             return None
         if not route.is_holder:
             self._forward(origin, write, route, _NO_REPLICA)
@@ -181,11 +181,9 @@ class WriteCoordinator:
 
     def _diverts(self, origin: int, write: ClientWrite) -> bool:
         """Apply the rules for operations other than puts and deletes. Return True if the write was
-        refused, or passed to a proposer or to another coordinator.
+        passed to a proposer or to another coordinator.
         """
         operation = write.operation
-        if self._refuse_unsupported(origin, write):
-            return True
         if write.keyspace.max_bytes and (operation.requires_read or type(operation) is Conditional):
             self._ops.usage.on_use(origin, write.key, write.keyspace)
         if type(operation) is Conditional:
@@ -370,20 +368,6 @@ class WriteCoordinator:
             why = ErrorCode.UNAVAILABLE, self._ops.naming_down(text, away)
             self._refuse(origin, write, why, Reason.TOO_FEW_REPLICAS)
         return not missing
-
-    def _refuse_unsupported(self, origin: int, write: ClientWrite) -> bool:
-        """Refuse a write if any member runs a release that does not support its operation. Return
-        whether the write was refused.
-        """
-        replica, operation = self._replica, write.operation
-        assert operation.feature is not None
-        if type(operation) is Conditional and replica.topology.has_conditional_writes:
-            return False  # A downgraded member is turned away, and is then like any that is down.
-        if not (older := replica.peer_levels.lacking(operation.feature, replica.topology.members)):
-            return False
-        text = f"{older[0]} runs a version that does not support {operation.feature_name}"
-        self._refuse(origin, write, (ErrorCode.UNAVAILABLE, f"{text}: upgrade it first"))
-        return True
 
     def _refuse_at_once(self, origin: int, write: ClientWrite, in_flight: int) -> None:
         ops, limits = self._ops, self._limits

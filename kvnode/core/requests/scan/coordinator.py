@@ -89,7 +89,6 @@ from kvnode.core.requests.scan.latched_reads import LatchedReads, is_of_one_key,
 from kvnode.core.requests.scan.merging import count_agreed, merge, merge_records, needs_votes
 from kvnode.core.requests.scan.page import PagePart, ScanPage
 from kvnode.core.requests.scan.slices import SliceReader
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.quorums import Quorum, Scope, are_met, read_quorums
 from kvnode.core.ring.topology import Consistency
 from kvnode.core.versions.context import sign_context, sign_vector
@@ -428,11 +427,7 @@ class ScanCoordinator:
         first = StorageKey(
             partition_bounds(part.partition, self._replica.topology.partition_bits)[0]
         )
-        fallbacks = [
-            node
-            for node in self._coordinator.fallbacks_of(first, part.owners, part.owners)
-            if self._replica.peer_levels.supports(node, FeatureLevel.WEAK_RESPONSES)
-        ]
+        fallbacks = self._coordinator.fallbacks_of(first, part.owners, part.owners)
         del self._parts[part.id]
         part.restart_with_hints(self._replica.request_ids.next(CLIENT_SCAN_TAG), fallbacks)
         self._parts[part.id] = (page, part)

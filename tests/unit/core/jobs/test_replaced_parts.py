@@ -6,7 +6,6 @@ import pytest
 
 from kvnode.core.jobs.reaping.cleanup import grace_ms
 from kvnode.core.ring.changes import FlushKeyspaces, changed
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
@@ -170,15 +169,3 @@ def test_a_restore_that_has_written_the_card_again_keeps_the_parts():
     hurry(cluster)
     cluster.advance(2 * DELAY_S)
     assert stored_parts(cluster) == WHOLE
-
-
-def test_parts_stay_during_an_upgrade_until_space_is_needed():
-    cluster, _ = with_large_value()
-    for number in (1, 2, 3):
-        cluster[number].replica.peer_levels.record(3, FeatureLevel.V0_7)
-    write(cluster, Delete(), KEY)
-    cluster.advance(2 * DELAY_S)
-    assert (stored_parts(cluster), removable(cluster)) == (WHOLE, 0)
-    hurry(cluster)
-    cluster.advance(2)
-    assert stored_parts(cluster) == GONE

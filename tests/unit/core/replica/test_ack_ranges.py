@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import pytest
-
 from kvnode.core.keys import encode_key
 from kvnode.core.messages.events import (
     Outbox,
@@ -18,7 +16,6 @@ from kvnode.core.messages.events import (
 from kvnode.core.replica.ack_ranges import apply_ordinary_puts
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, encode
 from kvnode.core.versions.touch_note import TouchNote, with_note
@@ -49,12 +46,12 @@ def write(number: int, **changes: Any) -> ReplicaWrite:
     return message._replace(**{"record": encode(key, state)} | changes)
 
 
-def applied(*writes: ReplicaWrite, as_ranges: bool = True) -> tuple[list[ReplicaWrite], list[Any]]:
+def applied(*writes: ReplicaWrite) -> tuple[list[ReplicaWrite], list[Any]]:
     """Return the writes that are left to the caller, and the held acknowledgements."""
     replica = Replica(1, 1, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
     replica.begin(dict.fromkeys(KEYS), frozenset(), WALL_MS)
     out = Outbox()
-    left = [*apply_ordinary_puts(replica, PeerRequests(2, writes), NOW, out, as_ranges=as_ranges)]
+    left = [*apply_ordinary_puts(replica, PeerRequests(2, writes), NOW, out)]
     return left, out.held_peers.get(2, [])
 
 
@@ -65,10 +62,6 @@ def done(number: int, more: int = 0) -> ReplicaWriteReply:
 def test_consecutive_ids_are_acknowledged_as_one_range() -> None:
     assert applied(*map(write, range(4))) == ([], [done(10, 3)])
     assert applied(write(0), write(1), write(3)) == ([], [done(10, 1), done(13)])
-
-
-def test_peer_without_ack_range_support_gets_individual_acknowledgements() -> None:
-    assert applied(write(0), write(1), as_ranges=False) == ([], [done(10), done(11)])
 
 
 def test_late_write_and_hint_are_left_to_the_caller_and_split_the_range() -> None:
@@ -89,15 +82,13 @@ def test_write_with_id_zero_is_left_to_the_caller() -> None:
     assert applied(write(0, id=0), write(1, id=1)) == ([write(0, id=0)], [done(1)])
 
 
-@pytest.mark.parametrize(("level", "replies"), [(FeatureLevel.V0_2, 4), (FeatureLevel.V0_3, 1)])
-def test_increments_share_an_acknowledgement_unless_the_coordinator_could_crash(level, replies):
+def test_increments_share_an_acknowledgement():
     cluster = Cluster(3)
     cluster.hold(lambda sender, receiver, message: type(message) is ReplicaWrite)
-    cluster[2].node.peer_levels.record(1, level)
     write_id = first_writer_id(cluster.wall_ms + 60_000).to_bytes(8) + (1).to_bytes(8)
     writes = [cluster.write_request(Increment(b"1"), key, write_id=write_id) for key in KEYS]
     cluster.send(*writes, to=1)
     cluster.deliver()
     cluster.turn(2, PeerRequests(1, sorted(set(cluster.messages(ReplicaWrite)))))
     cluster.deliver()
-    assert len(cluster.messages(ReplicaWriteReply)) == replies + 1  # One is the coordinator's own.
+    assert len(cluster.messages(ReplicaWriteReply)) == 2  # One is the coordinator's own.

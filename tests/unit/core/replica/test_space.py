@@ -3,7 +3,6 @@
 from kvnode.core.messages.background import SpaceReport
 from kvnode.core.messages.events import Instant, Outbox
 from kvnode.core.replica.space import REPORT_INTERVAL_US, Disk
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.scopes import node_scope
 from tests.unit.core.builders import topology
 from tests.unit.runtime.builders import node
@@ -24,15 +23,15 @@ def reports(space, now):
     return out.peers
 
 
-def test_a_change_is_reported_at_once_and_repeated_but_not_to_older_releases():
+def test_a_change_is_reported_at_once_and_repeated():
     one = healthy_node()
-    one.peer_levels.record(3, FeatureLevel.V0_4)
     assert reports(one.space, 0) == {}
     one.space.note_disk(is_full=True, reserve_used=0)
-    assert reports(one.space, 1) == {2: [FULL]}
+    assert reports(one.space, 1) == {2: [FULL], 3: [FULL]}
     assert reports(one.space, 2) == {}
     one.space.note_disk(is_full=False, reserve_used=0)
-    assert reports(one.space, 3) == reports(one.space, 3 + REPORT_INTERVAL_US) == {2: [ROOM]}
+    for now in (3, 3 + REPORT_INTERVAL_US):
+        assert reports(one.space, now) == {2: [ROOM], 3: [ROOM]}
 
 
 def test_a_command_is_refused_only_if_no_quorum_has_room():

@@ -108,11 +108,6 @@ def test_ack_range_is_capped_at_the_frame_limit() -> None:
     assert cut.more == FRAME_OPERATIONS_MAX
 
 
-def test_sender_of_writes_announces_support_for_ack_ranges() -> None:
-    write = ReplicaWrite(1, KEY, Encoded(b"r"), at(0), WriteKind.WRITE, 0)
-    assert sent(write).writes.in_runs
-
-
 def test_an_empty_frame_holds_nothing() -> None:
     requests, failures = codec().requests(1, sent())
     assert (requests.writes, requests.reads, requests.forwards, failures) == ((), (), (), [])

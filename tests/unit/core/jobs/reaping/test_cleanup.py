@@ -8,7 +8,6 @@ import pytest
 
 from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.constants import COUNTER_WRITERS_KEPT
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.settings import Limits
 from kvnode.core.versions.record import decode
 from kvnode.core.versions.types.counter import COUNTER, CounterState
@@ -65,17 +64,6 @@ def test_ended_writers_are_folded_without_changing_the_value() -> None:
         assert count(world, Client(world, number), 1)[0] == "ok"
     assert world.run(ENOUGH_US, until=lambda: not any(one.totals.of for one in states(world)))
     assert [one.number() for one in states(world)] == [COUNTER_WRITERS_KEPT] * 3
-
-
-def test_nothing_is_cleaned_up_while_a_member_runs_an_older_release() -> None:
-    world, _ = deleted()
-    for host in world.hosts.values():
-        host.incarnation.peer_levels.record(3, FeatureLevel.V0_2)
-    world.run(ENOUGH_US // 2)
-    assert [len(one.totals.of) for one in states(world)] == [1, 1, 1]
-    for host in world.hosts.values():
-        host.incarnation.peer_levels.record(3, FeatureLevel.V0_3)
-    assert world.run(ENOUGH_US, until=lambda: is_purged(world))
 
 
 def test_cleanup_waits_for_a_member_that_is_no_replica() -> None:

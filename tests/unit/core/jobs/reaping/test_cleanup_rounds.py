@@ -9,7 +9,6 @@ from kvnode.core.constants import COUNTER_WRITERS_KEPT
 from kvnode.core.jobs.integrity.scrub import FIRST_US
 from kvnode.core.messages.background import RootsRequest
 from kvnode.core.messages.events import ReplicaRead, ReplicaWrite
-from kvnode.core.ring.features import CURRENT_LEVEL, FeatureLevel
 from kvnode.core.settings import Limits
 from kvnode.core.tasks.failures import JobName
 from kvnode.core.versions.types.counter import COUNTER
@@ -125,17 +124,6 @@ def test_nothing_is_cleaned_up_if_a_replica_becomes_unproven_during_the_round(po
     cluster.advance(DUE_S)
     assert not host.replica.proofs.is_whole
     assert writers(cluster) == [1] * 3
-
-
-def test_nothing_is_cleaned_up_until_the_last_member_is_upgraded():
-    cluster = with_deleted_counter()
-    first, _, last = cluster.replicas()
-    cluster[first].node.peer_levels.record(last, FeatureLevel.V0_2)
-    cluster.advance(DUE_S)
-    assert writers(cluster) == [1] * 3
-    cluster[first].node.peer_levels.record(last, CURRENT_LEVEL)
-    cluster.advance(1.5)
-    assert writers(cluster) == [0] * 3
 
 
 def test_the_scrub_has_a_counter_cleaned_up_that_was_stored_without_a_queue_entry():

@@ -9,7 +9,6 @@ from kvnode.core.jobs.rebalance.expulsion import can_spare, must_restart
 from kvnode.core.jobs.rebalance.rebalancer import DiskUsage
 from kvnode.core.messages.events import PutResult
 from kvnode.core.ring.changes import NameVoter, RemoveNode, ReplaceNode, changed
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.membership import Expel
 from kvnode.core.ring.topology import Evict, Region, Topology
 from kvnode.core.writes.put import Delete
@@ -86,14 +85,12 @@ def test_expulsion_waits_for_the_absence_to_last_and_for_the_store_to_grow():
     assert cluster.topology.expelled == {3}
 
 
-@pytest.mark.parametrize("obstacle", ["no cache", "on disk", "older peer", "still reached"])
+@pytest.mark.parametrize("obstacle", ["no cache", "on disk", "still reached"])
 def test_member_is_not_expelled(obstacle):
     cluster = in_memory(evict=Evict.NONE if obstacle == "no cache" else Evict.LRU)
     cluster.disconnect(3, *([1] if obstacle == "still reached" else [1, 2]))
     if obstacle == "on disk":  # Only one node has met the new process.
         cluster[2].background.expeller.in_memory = {1}
-    for number in (1, 2) if obstacle == "older peer" else ():
-        cluster[number].node.peer_levels.record(3, FeatureLevel.V0_4)
     assert not expelled_after_growth(cluster)
 
 

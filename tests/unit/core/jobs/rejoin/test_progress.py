@@ -1,9 +1,7 @@
 """When a node has rejoined the cluster."""
 
 from kvnode.core.messages.background import ContactRequest, KeysRequest
-from kvnode.core.messages.events import PeerDown, PeerStatus, PeerUp, ReplicaWrite
-from kvnode.core.ring.features import FeatureLevel
-from kvnode.core.ring.member_status import MemberStatus
+from kvnode.core.messages.events import PeerDown, PeerUp, ReplicaWrite
 from tests.support.core.cluster import Cluster
 from tests.unit.core.builders import KEY
 
@@ -57,18 +55,6 @@ def test_a_restarted_node_waits_for_a_running_peer_but_not_for_a_dead_one():
     assert unready(cluster) == [3]
     cluster.stop(2)
     assert unready(cluster) == []
-
-
-def test_the_status_of_an_older_release_shows_that_it_reaches_the_node():
-    cluster = started(2)
-    cluster.restart(2, is_connected=False)
-    cluster[2].node.peer_levels.record(1, FeatureLevel.V0_5)
-    cluster.sent.clear()
-    cluster.turn(2, PeerUp(1))
-    assert unready(cluster) == [2]
-    cluster.turn(2, PeerStatus(1, MemberStatus(cluster.topology.epoch)))
-    assert unready(cluster) == []
-    assert not cluster.messages(ContactRequest)
 
 
 def test_a_ready_node_stays_ready_when_all_others_die():

@@ -11,7 +11,6 @@ from kvnode.core.membership.liveness.clock_skew import (
     PeerClockReport,
 )
 from kvnode.core.messages.events import NodeNumber, PeerClock
-from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from tests.support.core.topologies import born_in_regions
 from tests.unit.core.builders import NOW, WALL_MS, at
 
@@ -272,11 +271,3 @@ def test_only_a_clock_that_has_not_jumped_ahead_is_steady_in_a_split():
     assert split(0, 0, far, far).is_steady_in_split()
     assert not split(far, far, 0, 0).is_steady_in_split()
     assert not split(far, far, far, 2 * far).is_steady_in_split()
-
-
-def test_a_node_of_0_4_0_counts_as_refusing_only_in_an_even_split():
-    far, levels = 2 * MAX_MS, PeerLevels(1)
-    assert split(0, 0, far, far).refusing(levels) == {B, C}
-    levels.record(A, FeatureLevel.V0_4)
-    assert split(0, 0, far, far).refusing(levels) == {A, B, C}
-    assert split(0, 0, 0, far).refusing(levels) == {C}

@@ -10,9 +10,7 @@ from kvnode.core.keys import encode_key
 from kvnode.core.messages.events import (
     ClientWrite,
     ErrorCode,
-    Failure,
     Outcome,
-    PeerReplies,
     PeerSuspect,
     ReplicaRead,
     ReplicaReadReply,
@@ -21,7 +19,6 @@ from kvnode.core.messages.events import (
     WriteKind,
 )
 from kvnode.core.requests.conditional.proposer import BATCH_MAX
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.tasks.failures import JobName
 from kvnode.core.versions.paxos_note import ballot_of
 from kvnode.core.writes.increment import Increment
@@ -221,31 +218,6 @@ def test_a_proposed_write_whose_receipt_was_replaced_ends_as_uncertain(cluster):
     cluster.run(cluster.write_request(Put(b"5")))
     cluster.advance(0.6)
     assert result_of(cluster, write)[1:3] == (ErrorCode.UNCERTAIN, Outcome.UNCERTAIN)
-
-
-def test_an_old_member_blocks_conditional_calls_only_until_they_are_enabled(cluster):
-    first, _, old = cluster.replicas()
-    cluster[first].node.peer_levels.record(old, FeatureLevel.V0_2)
-    cluster.disconnect(old)
-    assert call(cluster, PUT, value=b"v").verdict is Verdict.WON
-    cluster.install(replace(cluster.topology, epoch=9, has_conditional_writes=False))
-    assert "does not support conditional writes" in call(cluster, READ).message
-
-
-def test_an_older_proposer_that_rejects_a_forwarded_call_gives_a_clear_error(cluster):
-    first = cluster.replicas()[0]
-    other = next(node for node in cluster.hosts if node not in cluster.replicas())
-    cluster[other].node.peer_levels.record(first, FeatureLevel.V0_2)
-    write = attempt(cluster, PUT, value=b"v")
-    cluster.send(write, to=other)
-    (forward,) = [each for _, _, each in cluster.network if isinstance(each, ClientWrite)]
-    cluster.network.clear()
-    code, outcome = ErrorCode.INVALID_REQUEST, Outcome.NOT_APPLIED
-    rejection = Failure(forward.id, code, outcome, "flags 128 are not known here", 0, ())
-    cluster.turn(other, PeerReplies(first, forwards=[rejection]))
-    failure = result_of(cluster, write)
-    assert (failure.code, failure.outcome) == (ErrorCode.UNAVAILABLE, outcome)
-    assert "supports this kind of write" in failure.message
 
 
 def test_a_lost_accept_is_sent_again_and_the_write_is_applied_once(cluster):

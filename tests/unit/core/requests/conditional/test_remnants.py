@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.typed_keys import KeyType
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.types.counter import COUNTER, CounterState
@@ -102,12 +101,6 @@ def test_later_plain_writes_replace_a_conditional_write(cluster):
     cluster.advance(0.002)
     create_list(cluster)
     assert "holds a list" in call(cluster, READ).message
-
-
-def test_the_key_is_refused_while_a_member_runs_release_0_3(cluster):
-    first, second, _ = cluster.replicas()
-    cluster[first].replica.peer_levels.record(second, FeatureLevel.V0_3)
-    assert "0.4.0 or later" in call(cluster, PUT, Condition.ABSENT, b"v").message
 
 
 def test_a_plain_value_that_was_read_from_one_replica_is_read_by_every_later_majority(cluster):

@@ -19,7 +19,6 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.requests.quorum.forward_op import ForwardOp
 from kvnode.core.requests.quorum.forwards import Forwards
 from kvnode.core.requests.quorum.operations import Operations
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.versions.hlc import HybridClock
 from tests.support.core.cluster import Cluster
 from tests.unit.core.builders import KEY, NOW, put, topology
@@ -84,21 +83,7 @@ def test_stale_epoch_refusal_without_a_newer_topology_fails_the_write() -> None:
     assert (failure.code, failure.outcome) == (ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED)
 
 
-def test_write_rejected_by_an_older_node_tries_each_other_replica_then_fails() -> None:
-    rig = ForwardsRig()
-    for node in (2, 3):
-        rig.replica.peer_levels.record(node, FeatureLevel.V0_1)
-    fault = Failure(1, ErrorCode.INVALID_REQUEST, Outcome.NOT_APPLIED, "flags 8", 0, ())
-    rig.forwards.on_reply(1, rig.op, 2, fault)
-    assert rig.ops.out.peers == {2: [put(id=1)], 3: [put(id=1)]}
-    assert not rig.answers
-    rig.forwards.on_reply(1, rig.op, 3, fault)
-    [answer] = rig.answers
-    assert isinstance(answer, Failure)
-    assert (answer.code, answer.outcome) == (ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED)
-
-
-def test_write_rejected_by_a_current_node_returns_that_error_to_the_client() -> None:
+def test_write_rejected_as_invalid_returns_that_error_to_the_client() -> None:
     rig = ForwardsRig()
     fault = Failure(1, ErrorCode.INVALID_REQUEST, Outcome.NOT_APPLIED, "not an integer", 0, ())
     rig.forwards.on_reply(1, rig.op, 2, fault)
