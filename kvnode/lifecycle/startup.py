@@ -53,8 +53,6 @@ from kvnode.runtime.settings.toml import ServeError
 from kvnode.runtime.topology_codec import decode_topology, encode_topology
 from kvnode.storage.port import Engine, ReadFailure, StorageDamaged, scan_all
 from kvproto import kv_pb2
-from kvproto.formats.reasons import Reason
-from kvproto.formats.released_texts import Carrier, encode_message
 
 log = logging.getLogger(__name__)
 
@@ -151,11 +149,11 @@ def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tupl
     """Load the node from the store. Also return whether its Merkle trees cover all its records."""
     member = topology.member(start.node_id)
     if member is None:  # cluster.toml still lists the node, but is older than the stored topology
-        text = (
+        # The test kit of 0.8.0 recognizes this failure by the words "was removed".
+        raise ServeError(
             f"{start.node_id} is no longer a member of {topology.name}: it was removed in or "
             f"before topology version (epoch) {topology.epoch}"
         )
-        raise ServeError(encode_message(Carrier.STDERR, text, Reason.NODE_REMOVED))
     trees, limits = trees_of(topology), start.limits
     are_whole = trees.load(scan_all(engine, Family.TREES)) and not engine.damage
     counted, unreadable = engine.multi_get(Family.META, [RECORDS, UNREADABLE])
