@@ -14,8 +14,7 @@ from kvclient.errors import InvalidRequest, KVError, Uncertain, with_reason
 from kvproto import kv_pb2 as pb
 from kvproto.formats.commands import COMMANDS_MAX
 from kvproto.formats.expiry import requested_expiry
-from kvproto.formats.reasons import Reason
-from kvproto.formats.released_texts import Carrier, decode_reason
+from kvproto.formats.reasons import Reason, decode_reason
 from kvproto.transport.messages import MESSAGE_BYTES_MAX
 from kvproto.transport.status import Code, StreamEnded, is_denial, login_failure
 
@@ -90,7 +89,7 @@ def decoded(reply: pb.CommandReply) -> Any:
         names = (tuple(each) if isinstance(each, list) else each for each in items[::2])
         return dict(zip(names, items[1::2], strict=True))
     if kind == "error":
-        reason = decode_reason(Carrier.COMMAND, reply.error.message, reply.error.reason)
+        reason = decode_reason(reply.error.reason)
         return with_reason(_error_of(reply.error), reason)
     return None if kind in (None, "nil") else getattr(reply, str(kind))
 

@@ -8,8 +8,7 @@ from typing import Generic, NamedTuple, TypeVar
 from kvclient import errors
 from kvclient.errors import KVError, with_reason
 from kvproto import kv_pb2 as pb
-from kvproto.formats.reasons import Reason
-from kvproto.formats.released_texts import Carrier, decode_reason
+from kvproto.formats.reasons import Reason, decode_reason
 from kvproto.formats.replica_answers import UNREACHED
 from kvproto.transport.status import Code, StreamEnded
 
@@ -55,7 +54,7 @@ class Method(NamedTuple, Generic[ResponseT]):
 
 def _page_error(failure: pb.Failure) -> KVError | StreamEnded:
     """Return an error that is final, or else a StreamEnded, because another node may succeed."""
-    reason = decode_reason(Carrier.FAILURE, failure.message, failure.reason)
+    reason = decode_reason(failure.reason)
     if failure.code in _FINAL_PAGE_ERRORS:
         return with_reason(_FINAL_PAGE_ERRORS[failure.code](failure.message), reason)
     if reason is Reason.DATA_LOST:
@@ -67,7 +66,7 @@ def _page_error(failure: pb.Failure) -> KVError | StreamEnded:
 
 def _command_error(failure: pb.Failure) -> KVError:
     error = COMMAND_ERRORS.get(failure.code, errors.Unavailable)(failure.message)
-    return with_reason(error, decode_reason(Carrier.FAILURE, failure.message, failure.reason))
+    return with_reason(error, decode_reason(failure.reason))
 
 
 SCANS = Method("/kvnode.v1.KV/Lists", pb.ListResponse.FromString, _page_error)

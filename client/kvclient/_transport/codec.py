@@ -40,7 +40,7 @@ from kvclient.results import (
 from kvproto import kv_pb2 as pb
 from kvproto.formats.expiry import stored_expiry
 from kvproto.formats.mergeable import awaits_merge
-from kvproto.formats.released_texts import Carrier, decode_reason
+from kvproto.formats.reasons import decode_reason
 from kvproto.policy.visible_siblings import visible_values
 from kvproto.transport.large import LARGE_BYTES, with_values
 
@@ -336,7 +336,7 @@ def refusal_of(failure: pb.Failure, *, is_behind: bool = False) -> Refusal:
         is_uncertain=failure.outcome == pb.UNCERTAIN_OUTCOME,
         retry_after_ms=failure.retry_after_ms,
         replies=tuple(Reply(reply.node, reply.answer, reply.after_ms) for reply in failure.replies),
-        reason=decode_reason(Carrier.FAILURE, failure.message, failure.reason),
+        reason=decode_reason(failure.reason),
     )
 
 

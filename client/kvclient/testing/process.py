@@ -26,8 +26,6 @@ from typing import Literal, TypeAlias
 from kvclient.testing._real_time import wait_for_exit
 from kvclient.testing.files import FAULTS_VARIABLE, KitError, NodeFiles
 from kvclient.testing.ports import HTTP_PORT_OFFSET
-from kvproto.formats.reasons import Reason
-from kvproto.formats.released_texts import Carrier, decode_reason
 from kvproto.process.real_time import monotonic
 from kvproto.process.signals import deferred
 from kvproto.process.spawn import spawn_node
@@ -322,8 +320,8 @@ class NodeProcess:
             return False
         if self.exit_status == 0:
             return True
-        output = self.files.complaints.read_text("utf-8")
-        return decode_reason(Carrier.STDERR, output) is Reason.NODE_REMOVED
+        # A node that refuses to start has only its message to give the reason.
+        return "was removed" in self.files.complaints.read_text("utf-8")
 
     @property
     def _has_crashed(self) -> bool:
