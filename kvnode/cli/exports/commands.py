@@ -50,7 +50,7 @@ def _import(parser: Parser) -> None:
         "--encoding",
         type=encoding,
         metavar="E",
-        help="the file's encoding, if it is not UTF-8 or UTF-16",
+        help="the encoding of a file without a byte order mark (default: utf-8)",
     )
     parser.add_argument(
         "--separator", type=separator, metavar="C",

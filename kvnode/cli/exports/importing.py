@@ -28,7 +28,7 @@ from kvnode.cli.exports.from_redis.urls import is_redis_url
 from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import BadLine, Row
 from kvnode.cli.exports.seen_keys import SeenKeys
-from kvnode.cli.exports.source import Source
+from kvnode.cli.exports.source import decode
 from kvnode.cli.exports.typed_writes import Commands, TypedWriter
 from kvnode.cli.progress import Progress, progress
 
@@ -68,10 +68,8 @@ def import_rows(arguments: Arguments) -> int:
 
 def rows_of(file: BinaryIO, options: Options, notes: Notes) -> Iterator[Row]:
     """Return the rows of a JSON file or a table. The iterator raises BadLine."""
-    source = Source(file, options.encoding)
-    if source.is_json:
-        return json_lines.read(source.chunks(), options, notes)
-    return csv_table.read(source.lines(), options, notes)
+    is_json, text = decode(file, options.encoding)
+    return (json_lines.read if is_json else csv_table.read)(text, options, notes)
 
 
 def _rows(file: BinaryIO, arguments: Arguments, notes: Notes) -> Iterator[Row]:

@@ -23,7 +23,6 @@ from kvnode.cli.data.whole_keys import KeyChanged, KeyPage, read_whole
 from kvnode.cli.exports.rows import Missing, Row
 from kvnode.core.typed_keys import KeyType
 from kvnode.redis.protocol.replies import float_text
-from kvproto.formats.reasons import Reason
 
 _KEYS_AT_ONCE = 32
 _PAGE_MEMBERS = 1_000
@@ -138,9 +137,6 @@ def _rows_of_key(
     """Yield a key's rows. `expiry` and `reply` are the replies so far, or their errors."""
     if expiry == -2:
         return  # The key has no members, or was deleted after the scan.
-    reason = expiry.reason if isinstance(expiry, kvclient.KVError) else None
-    if first.key_type is None and reason is Reason.UNSUPPORTED_COMMANDS:
-        return  # The cluster is too old for typed keys, so the value was deleted.
     if not any(isinstance(each, kvclient.KVError) for each in (expiry, reply)):
         rows, following = first.parse(reply, max(0, expiry))
         if following is None:
