@@ -61,7 +61,7 @@ class Blocking:
         return self._run(self._keyspace.run_commands(commands))
 
     def _own_record(self, key, timeout):
-        return None  # as from an older release
+        return None  # as for a user who may read only a prefix
 
     def key_types(self, prefix=b"", timeout=None):
         return Listing(self._key_types())
