@@ -38,7 +38,7 @@ Global___GetWorkRequest: _TypeAlias = GetWorkRequest  # noqa: Y015
 
 @_typing.final
 class Work(_message.Message):
-    """A node's activity over the last few seconds, and its history. Nodes before 0.4 omit the fields from 12 on."""
+    """A node's activity over the last few seconds, and its history."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -26,7 +26,6 @@ from kvnode.core.ring.changes import (
     CreateKeyspace,
     FlushKeyspaces,
 )
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.types import KEYSPACE_SETTINGS
 from kvnode.redis.protocol.arguments import integer
 from kvnode.redis.protocol.replies import CommandError
@@ -130,7 +129,6 @@ class KeyspaceChanges:
         Raises:
             CommandError: The flush was not made, or is not confirmed.
         """
-        await self._require_support()
         change = FlushKeyspaces(names)
         if change not in self._waiting:
             self._waiting[change] = asyncio.create_task(self._flush(change, _agreement_deadline()))
@@ -153,18 +151,6 @@ class KeyspaceChanges:
         async with self._proposing:
             del self._waiting[change]
             return await self._propose(FLUSH_ID_PREFIX + os.urandom(8), (change,), ends_at)
-
-    async def _require_support(self) -> None:
-        levels, feature = self._node.peer_levels, FeatureLevel.FLUSHES
-
-        def unconfirmed() -> list[str]:
-            return levels.unconfirmed(feature, self._node.topology.members)
-
-        if not await _until(lambda: not unconfirmed(), _CATCH_UP_S):
-            raise CommandError(
-                "a flush needs every node to have confirmed that it runs version 0.3.0 or later, "
-                f"which is missing for {listed(unconfirmed())}: upgrade and start all nodes"
-            )
 
     async def _propose(
         self, change_id: bytes, changes: tuple[Change, ...], ends_at: Instant

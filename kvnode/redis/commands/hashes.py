@@ -10,7 +10,6 @@ from collections.abc import Sequence
 
 from kvnode.core.constants import KEY_BYTES_MAX
 from kvnode.core.messages.events import GetResult
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.typed_keys import MEMBER_MARK, KeyType
 from kvnode.core.writes.counters import restart_id
 from kvnode.redis.execution.table import (
@@ -201,7 +200,7 @@ def hincrbyfloat(session: Session, arguments: list[bytes]) -> Steps[Reply]:
         raise CommandError("value is NaN or Infinity")
     key, name = TypedKey(session, arguments[1], KeyType.HASH, writes=True), field_name(arguments[2])
     key.require_storable(name, b"")
-    attempt, node = session.terms.identified, session.host.node
+    attempt = session.terms.identified
     total = None if attempt is None else attempt.total
     (result,) = yield from key.open_with(key.reads([name], with_versions=total is not None))
     member = key.member_in(name, result)
@@ -218,9 +217,7 @@ def hincrbyfloat(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     # The counter gets the exact difference, so that it shows the sum as Redis has rounded it.
     new = _float_sum(old := b"0" if member is None else member.value, by)
     amount = increments.difference(old, new)
-    if amount is None or node.peer_levels.unconfirmed(
-        FeatureLevel.FRACTIONS, node.topology.members
-    ):
+    if amount is None:
         if total is not None:
             raise CommandError("the field cannot count this increment, so omit the increment id")
         return (yield from _rewrite_float(key, name, by))

@@ -10,7 +10,6 @@ from __future__ import annotations
 from hashlib import blake2b
 from time import monotonic
 
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.redis.cluster.broker import Kind
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.replies import Reply
@@ -95,9 +94,7 @@ def _origin(session: Session) -> bytes:
 
 
 def _peers(host: Host) -> list[int]:
-    """Return the healthy peers, or none while an older member may hide a cluster client."""
+    """Return the healthy peers."""
     node, members = host.node, host.node.topology.members
-    if node.peer_levels.lacking(FeatureLevel.SUBSCRIBER_COUNTS, members):
-        return []
     others = [each.number for each in members if each.number != node.number]
     return list(filter(node.coordinator.is_healthy, others))

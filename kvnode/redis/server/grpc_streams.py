@@ -19,7 +19,6 @@ from itertools import count
 from kvnode.core.constants import OVERLOADED_RETRY_MS
 from kvnode.core.messages.events import ErrorCode
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.topology import Consistency
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.redis.procedures.driver import Driver
@@ -303,11 +302,9 @@ class _CommandStream(CallStream[_Response]):
         messages = [x.response if isinstance(x, RunningRequest) else x for x in responses]
         now_ms = self._host.wall_ms()
         hlc = self._host.node.time_for_clients(now_us(), now_ms)
-        node = self._host.node
-        repeats = not node.peer_levels.lacking(FeatureLevel.REPEATED_TAKES, node.topology.members)
         for each in messages:
-            each.hlc, each.wall_ms, each.recognises_takes = hlc, now_ms, repeats
-            each.keeps_ttls = True
+            each.hlc, each.wall_ms = hlc, now_ms
+            each.recognises_takes = each.keeps_ttls = True  # Only clients of 0.8.0 read these.
         return [each.SerializeToString() for each in messages]
 
     def _release(self, response: _Response, delivery: Delivery) -> None:

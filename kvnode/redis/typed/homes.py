@@ -24,7 +24,6 @@ from kvnode.core.base.moment import PRESENT, Moment
 from kvnode.core.keys import encode_key, partition_of_key
 from kvnode.core.messages.events import ErrorCode
 from kvnode.core.requests.node_order import best_first
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.quorums import on_behalf_of, region_quorums
 from kvnode.core.ring.scopes import node_scope
 from kvnode.core.ring.topology import Topology
@@ -36,7 +35,7 @@ from kvnode.redis.values.attempts import under_terms
 from kvnode.redis.values.matches import matched_leaf, with_callers_match
 from kvnode.redis.values.wholes import as_whole
 from kvnode.runtime.peers.calls import CALL_BYTES_MAX, OVERDUE, IsAbandoned, Respond
-from kvproto.formats.reasons import Reason, decode_reason
+from kvproto.formats.reasons import decode_reason
 from kvproto.formats.token import token
 from kvproto.peer_pb2 import HomeRequest, HomeResponse, HomeValue
 
@@ -126,7 +125,6 @@ def call_home(
         CommandError: The procedure raised it, or no home has answered.
     """
     host = session.host
-    _require_support(host, session.terms)
     homes = _healthy_first(host, replicas_of(host.node.topology, session.keyspace, key))
     generation = _generation(host, session.keyspace)
     if len(homes) > 1 and (yield from _fails_to_respond(host, homes[0])):
@@ -150,7 +148,6 @@ def _fails_to_respond(host: Host, node: int) -> Steps[bool]:
         return False
     if host.node.topology.is_remote(own, node) or not host.node.coordinator.is_healthy(node):
         return False
-    # A release that does not know the procedure declines it, which is a response too.
     request = _request("", 0, b"", ping, [])
     return not (yield from host.neighbours.call(node, request, CALL_TIMEOUT_S, is_optional=True))
 
@@ -239,19 +236,6 @@ def call_peer(
 def _value_in(data: bytes | None) -> Reply:
     response = _parse_response(data or b"")
     return _decode(response.value) if response.HasField("value") else None
-
-
-def _require_support(host: Host, terms: Terms) -> None:
-    node = host.node
-    feature, what = FeatureLevel.TYPED_KEYS, "hashes, sets, lists and the other data types"
-    if terms.keep_ttl:
-        feature, what = FeatureLevel.KEPT_TTLS, "keep_ttl for lists"
-    elif terms.r or terms.has_ttl:
-        feature, what = FeatureLevel.COMMAND_TERMS, "r and ttl for lists"
-    if older := node.peer_levels.lacking(feature, node.topology.members):
-        text = f"{older[0]} runs a version that does not support {what}: upgrade it first"
-        reason = Reason.UNSUPPORTED_COMMANDS if terms.keep_ttl else Reason.OTHER  # It ends retries.
-        raise CommandError(text, "NOREPLICAS", reason=reason)
 
 
 def _healthy_first(host: Host, replicas: tuple[int, ...]) -> list[int]:

@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from kvnode.core.jobs.summaries.summary import Answer, PlaceOf, Question
 from kvnode.core.keys import encode_key
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.quorums import Quorum, are_met, quorums
 from kvnode.core.typed_keys import MEMBER_MARK, KeyType
 from kvnode.redis.procedures.steps import Steps, sleep
@@ -75,12 +74,7 @@ class Inquiry:
             return None
         owners = replicas_of(topology, session.keyspace, self._key.key)
         needed = quorums(topology, owners, session.scope(), session.terms.r or keyspace.r)
-        replicas = [
-            each
-            for each in needed[0].nodes
-            if node.coordinator.can_coordinate(each)
-            and node.peer_levels.supports(each, FeatureLevel.SUMMARIES)
-        ]
+        replicas = [*filter(node.coordinator.can_coordinate, needed[0].nodes)]
         replicas.sort(key=lambda each: (each != node.number, topology.is_remote(node.number, each)))
         answer = yield from self._agreed(replicas, needed)
         if answer is None or node.topology.epoch != topology.epoch:
@@ -140,7 +134,7 @@ def summary_answer(session: Session, key: bytes, arguments: list[bytes]) -> Step
 
 @home_procedure(reads=True)
 def summary_of_values(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Reply]:
-    """Do the same for a question that covers values. A release before 0.7.0 declines this."""
+    """Do the same for a question that covers values."""
     return _answer(session, key, arguments, covers_values=True)
 
 

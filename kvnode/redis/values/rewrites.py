@@ -21,7 +21,6 @@ from typing import NamedTuple
 
 from kvnode.core.constants import WRITE_ID_BYTES
 from kvnode.core.messages.events import Failure
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.quorums import Quorum, are_met, majority, write_quorums
 from kvnode.core.ring.topology import Consistency, Keyspace
 from kvnode.core.typed_keys import type_in
@@ -147,7 +146,7 @@ def rewrite_record(
         seen = seen or (yield from read_latest(session, target))
         if (update := (yield from plan(seen))) is None:
             return False
-        if _changes_nothing(seen, update) and not _needs_tombstone(session, target, seen):
+        if _changes_nothing(seen, update) and not _needs_tombstone(target, seen):
             return True
         if target.attempt is not None and target.attempt.has_lost_receipt:
             raise CommandError(LOST_RECEIPT, "UNCERTAIN", reason=Reason.RECEIPT_LOST)
@@ -223,12 +222,9 @@ def _changes_nothing(seen: Decision, update: Update) -> bool:
     return seen.value is None and update.stored is None
 
 
-def _needs_tombstone(session: Session, target: Target, seen: Decision) -> bool:
+def _needs_tombstone(target: Target, seen: Decision) -> bool:
     """Return whether to write the delete of an absent key, which a `get_or_set` must notice."""
-    node = session.host.node
-    if target.member or seen.verdict is Verdict.UNSUITABLE:
-        return False
-    return not node.peer_levels.lacking(FeatureLevel.ABSENT_DELETES, node.topology.members)
+    return not target.member and seen.verdict is not Verdict.UNSUITABLE
 
 
 # ---- by Paxos --------------------------------------------------------------------------------

@@ -14,7 +14,6 @@ from typing import Any, TypeVar
 
 from kvnode.core.base.moment import PRESENT, Moment
 from kvnode.core.messages.events import ErrorCode, Failure, Outcome
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.redis.procedures.steps import AsNode, Step, Steps, Traced, as_node, execute, sleep
 from kvnode.redis.protocol.replies import CommandError
@@ -36,13 +35,8 @@ T = TypeVar("T")
 
 
 def new_moment(host: Host, *, stops_time: bool = True, accepts_loss: bool = False) -> Moment:
-    """Return the moment of a whole that begins now, and has not been refused for lack of space.
-
-    A node of an earlier release does not report that it is full, so nothing can be admitted then.
-    """
-    node = host.node
-    older = node.peer_levels.lacking(FeatureLevel.WHOLE_COMMANDS, node.replica.topology.members)
-    return Moment(host.wall_ms() if stops_time else 0, not older, accepts_loss)
+    """Return the moment of a whole that begins now, and has not been refused for lack of space."""
+    return Moment(host.wall_ms() if stops_time else 0, is_admitted=True, accepts_loss=accepts_loss)
 
 
 def as_whole(

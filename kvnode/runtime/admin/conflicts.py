@@ -8,7 +8,7 @@ returns the settled (resolved) ones, whose losing versions are in the conflict l
                  's' and a log entry's name: the settled conflicts after it, in time order
 
 Tokens are encrypted (kvnode.runtime.clients.cursors), because a page can end at a key of another
-keyspace. The plaintext tokens of earlier versions are accepted too.
+keyspace.
 
 Invariants:
 - A page reads a bounded number of records, and at most `explain_bytes` of values unless its first
@@ -36,7 +36,6 @@ from kvnode.core.constants import WRITE_ID_BYTES
 from kvnode.core.keys import (
     StorageKey,
     decode_key,
-    has_head,
     head_of,
     is_member,
     keyspace_of,
@@ -61,7 +60,7 @@ from kvnode.core.versions.record import DamagedRecord, decode, make_version
 from kvnode.core.versions.resolve import decide, is_open, rule_for
 from kvnode.runtime.admin.convergence import Metric
 from kvnode.runtime.clients.codec import STATUSES, encode_sibling
-from kvnode.runtime.clients.cursors import NO_CURSOR, SEALED, TOKEN_BYTES
+from kvnode.runtime.clients.cursors import TOKEN_BYTES
 from kvnode.runtime.clients.requests import Read
 from kvnode.runtime.clients.rights.permits import require
 from kvnode.runtime.clients.validation import InvalidOperation, Validator, name_node
@@ -77,7 +76,6 @@ _PAGE_MAX = 1_000
 _ENTRIES_MAX = 64
 """The most log entries examined for one page. It is small because each may hold a value."""
 _OPEN, _SETTLED = b"o", b"s"
-_FAMILIES = {_OPEN: Family.CONFLICTS, _SETTLED: Family.CONFLICT_LOG}
 _KEY_AT = {_OPEN: 0, _SETTLED: 8}
 """The byte offset of the record's key within a key of the conflict index or the conflict log.
 
@@ -127,16 +125,11 @@ class Conflicts:
         Raises:
             InvalidOperation: The request is invalid or not permitted.
         """
-        if request.state not in _STATES or request.after[:1] not in (b"", SEALED, *_FAMILIES):
-            raise InvalidOperation(
-                'state must be "open", "settled" or empty, and `after` must be the `next` field '
-                "of an earlier response"
-            )
+        if request.state not in _STATES:
+            raise InvalidOperation('state must be "open", "settled" or empty')
         require(Role.READ, request.keyspace)
-        if request.after.startswith(SEALED):
+        if request.after:
             request.after = self._validator.cursors.open(request.after, purpose=_PURPOSE)
-        elif request.after:
-            request.after = await self._skip_other_keyspaces(request)
         response = self.page(request)
         if response.next:
             response.next = self._sealed(request, response.next)
@@ -149,29 +142,6 @@ class Conflicts:
         if len(token) > 1:
             token = next_in_range(token, head, head_at=head_at)
         return self._validator.cursors.seal(token, purpose=_PURPOSE, min_bytes=head_at + len(head))
-
-    async def _skip_other_keyspaces(self, request: kv_pb2.ListConflictsRequest) -> bytes:
-        """Return an unencrypted page token, advanced to just before the requested keyspace's next
-        conflict.
-
-        Anyone can forge such a token. If the page began exactly at the token, the number of pages
-        would reveal how the token compares with the keys of other keyspaces.
-
-        Raises:
-            InvalidOperation: The token does not belong to the requested state.
-        """
-        kind, after, head = request.after[:1], request.after[1:], self._head(request)
-        if kind == _OPEN and request.state == "settled":
-            raise InvalidOperation(NO_CURSOR)
-        while True:
-            page = self._engine.scan(_FAMILIES[kind], after + b"\x00", None, _ENTRIES_MAX)
-            for name, _ in page:
-                if has_head(name[_KEY_AT[kind] :], head):
-                    return kind + after
-                after = name
-            if is_end(page, _ENTRIES_MAX):
-                return kind + after
-            await asyncio.sleep(0)
 
     def _head(self, request: kv_pb2.ListConflictsRequest) -> bytes:
         """Return the bytes that identify the requested keyspace within a storage key."""

@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from kvnode.runtime.clients.columns import InvalidOperation
 
 SEALED = b"\x02"
-"""The first byte of an encrypted cursor."""
+"""The first byte of a cursor."""
 TOKEN_BYTES = 8
 NO_CURSOR = "invalid scan cursor"
 
@@ -57,13 +57,13 @@ class CursorCipher:
         return SEALED + nonce + encrypted
 
     def open(self, cursor: bytes, *, purpose: bytes) -> bytes:
-        """Return the position in a cursor that begins with `SEALED`.
+        """Return the position in a cursor.
 
         Raises:
             InvalidOperation: This cluster did not issue the cursor for this purpose.
         """
         start = len(SEALED) + _NONCE_BYTES
-        if len(cursor) < start + _PADDING_BYTES:
+        if not cursor.startswith(SEALED) or len(cursor) < start + _PADDING_BYTES:
             raise InvalidOperation(NO_CURSOR)
         nonce = cursor[len(SEALED) : start]
         try:

@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 from kvnode.core.constants import FRAME_OPERATIONS_MAX, PAGE_KEYS
 from kvnode.core.messages.events import ErrorCode, Failure, GetResult, Outcome
 from kvnode.core.messages.scans import ScanDetail
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.quorums import complete_r
 from kvnode.core.ring.rights import Role
 from kvnode.core.ring.scopes import reads_see_all_writes
@@ -46,7 +45,6 @@ from kvproto.formats.fills import fill_id
 from kvproto.formats.parts import is_part_key
 from kvproto.formats.reasons import Reason
 from kvproto.formats.timestamps import ms_of_hlc
-from kvproto.text.formatting import abridged
 
 _AT_ONCE = 32
 """The number of keys that are read together. Each may have a value of the maximum size."""
@@ -77,10 +75,6 @@ class MissingKeys:
         require(Role.READ, keyspace.name)
         if not request.missing.dry_run:
             require(Role.WRITE, keyspace.name)
-        if older := validator.peer_levels.lacking(FeatureLevel.MISSING_KEYS, topology.members):
-            raise InvalidOperation(
-                f"restoring missing keys needs kvnode 0.6.0; upgrade {abridged(older)} first"
-            )
         if request.entries or len(request.missing.entries) > FRAME_OPERATIONS_MAX:
             raise InvalidOperation(
                 f"a request for missing keys must have at most {FRAME_OPERATIONS_MAX:,} entries, "

@@ -8,14 +8,15 @@ names the value's key. Those of a replaced value normally go much sooner
     it does not                              -> the card records since when
     it has not for long enough               -> the parts are deleted, then the card
 
-Versions up to 0.2.0 stored parts with the keyspace's TTL. That expiry is removed in the background
-when the manifest is touched or the scrub reads it, so that the manifest cannot outlive its parts.
+Stores of 0.2.0 and earlier have parts with the keyspace's TTL. That expiry is removed in the
+background when the manifest is touched or the scrub reads it, so that the manifest cannot outlive
+its parts.
 
 Invariants:
 - Parts are deleted only if all replicas of the value's key answered and none referred to them, at
   two times `UPLOAD_MS` apart and at every pass in between.
 - One node is responsible for a card, as long as that node is reachable.
-- A manifest written by an older version, which made no cards, is given a card.
+- A manifest without a card, as in stores of 0.1.0, is given one.
 
 Parts without a card are never removed if their value was replaced before a pass saw its manifest.
 """
@@ -232,7 +233,7 @@ class OrphanCollector:
 async def adopt(
     store: PartStore, keyspace: str, key: bytes, *, is_card_enough: bool = False
 ) -> None:
-    """Upgrade a large value that an older version wrote.
+    """Bring a large value that was stored by 0.2.0 or earlier into today's form.
 
     This writes the missing card (the record that links the parts to the value's key), and removes
     the TTL from the parts. With `is_card_enough`, parts that already have a card are left as they

@@ -7,7 +7,7 @@ a keyspace, `PartGuard` reads the card before it lets an operation on a part beg
 The card therefore decides who has access, and such a user cannot reassign it: the user cannot
 delete a card, change its key or its count, or create one for parts that already exist.
 
-Version 0.1.0 wrote no cards. When such a user reads a manifest that has none, the node writes the
+Stores of 0.1.0 have no cards. When such a user reads a manifest that has none, the node writes the
 card before it returns the manifest. See docs/decisions/0028-parts-and-cursors.md.
 """
 

@@ -5,8 +5,7 @@ operations that are valid and permitted, and a failure for each other one. They 
 InvalidOperation only if the frame as a whole is malformed.
 
 The operations of a frame usually share one keyspace and one timeout, so the decoders look those up
-only when they change. An operation that names neither a level nor a region runs as `global`, as
-clients before 0.4.0 expect.
+only when they change. An operation that names neither a level nor a region runs as `global`.
 """
 
 from __future__ import annotations
@@ -249,9 +248,7 @@ def _keyspace_at(
 def _check_entry_flags(flags: int, collection: bytes) -> None:
     """Raise InvalidOperation unless the flags are valid for an entry of this collection."""
     if flags & ~(_KEY_FLAGS | _IN_COLLECTION):
-        # Clients recognize an outdated node by the first word of this message.
         raise InvalidOperation(f"flags {flags} are not known here", reason=Reason.UNSUPPORTED_FLAGS)
-    # The flag is required because older nodes ignore the column, but reject an unknown flag.
     if not (flags & _IN_COLLECTION and collection):
         raise InvalidOperation(
             "a collection entry requires both a collection name and the flag IN_COLLECTION"

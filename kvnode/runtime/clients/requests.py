@@ -194,8 +194,6 @@ class ScanResult(NamedTuple):
     """The token at which the next page begins. It may be that of a key which the caller may not
     read, so it must not be passed on to the caller.
     """
-    has_end_token: bool = False
-    """Whether the request's `end_token` was applied."""
     is_at_end_token: bool = False
     is_throttled: bool = False
     is_latched: bool = False

@@ -15,9 +15,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvnode.core.constants import FRAME_OPERATIONS_MAX
-from kvnode.core.messages.events import ErrorCode
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.rights import Role
 from kvnode.core.typed_keys import MEMBER_MARK, KeyType, MemberKey
 from kvnode.core.versions.saved import DamagedSave, SavedContents, SavedVersion, saved_contents
@@ -27,7 +25,7 @@ from kvnode.core.writes.join import Join
 from kvnode.core.writes.put import Delete, Put
 from kvnode.runtime.clients.requests import Write
 from kvnode.runtime.clients.rights.permits import require
-from kvnode.runtime.clients.validation import InvalidOperation, Validator
+from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2
 from kvproto.formats.expiry import requested_expiry
 from kvproto.formats.fills import floor_of
@@ -79,29 +77,21 @@ def restored_writes(request: kv_pb2.RestoreRequest, *, now_ms: int) -> tuple[lis
     return writes, expired
 
 
-def check_typed_writes(validator: Validator, writes: Sequence[Write], latest_ms: int) -> None:
+def check_typed_writes(writes: Sequence[Write], latest_ms: int) -> None:
     """Check that the headers and members among the restored writes may be stored.
 
     Args:
-        validator: The node's validator.
         writes: The result of `restored_writes`.
         latest_ms: The latest time that any node's clock can show.
 
     Raises:
-        InvalidOperation: The caller lacks the right, a node is too old, or a header is from the
-            future.
+        InvalidOperation: The caller lacks the right, or a header is from the future.
     """
     typed = [each for each in writes if type(each.key) is MemberKey or type(each.operation) is Join]
     if not typed:
         return
     # A member can name another key, as an item does that is being moved to another list.
     require(Role.WRITE, typed[0].keyspace or DEFAULT_KEYSPACE)
-    if older := validator.peer_levels.lacking(FeatureLevel.TYPED_KEYS, validator.topology.members):
-        raise InvalidOperation(
-            f"{older[0]} runs a version that does not support the data types: upgrade all "
-            "nodes before you restore them",
-            ErrorCode.INVALID_REQUEST,
-        )
     for write in typed:
         if type(write.operation) is Join:
             header = COUNTER.decode(write.operation.value[1:]).full_header()

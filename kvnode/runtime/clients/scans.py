@@ -4,12 +4,10 @@ Like kvnode.runtime.clients.validation, this module knows no wire format.
 
     position   u64 keyspace generation | place (see kvnode.core.messages.scans)
     cursor     the position, encrypted (kvnode.runtime.clients.cursors)
-          or   u8 format 1 | the position, as version 0.2.0 writes and reads it
 
 A cursor names a place in token order and no particular node. Any node can therefore continue the
 scan, even after restarts and topology changes. A cursor from a different scan is rejected where
-that can be detected. A cursor only narrows the range of the request, so forging one gives no
-access.
+that can be detected. A cursor only narrows the range of the request, so it gives no access.
 """
 
 from __future__ import annotations
@@ -27,13 +25,11 @@ from kvnode.core.requests.key_ranges import (
     keys_of,
     next_in_range,
 )
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.topology import Keyspace
-from kvnode.runtime.clients.cursors import NO_CURSOR, SEALED, TOKEN_BYTES
+from kvnode.runtime.clients.cursors import NO_CURSOR, TOKEN_BYTES
 from kvnode.runtime.clients.requests import ScanRequest, ScanResult
 from kvnode.runtime.clients.validation import InvalidOperation, Validator
 
-_PLAINTEXT = b"\x01"
 _PURPOSE = b"keys"
 _GENERATION = struct.Struct(">Q")
 _PLACE_BYTES_MAX = 3 * KEY_BYTES_MAX
@@ -68,7 +64,7 @@ def build_scan(
     stop = b""
     if not request.collection:
         span = span.after(max(span.start, request.first_token.to_bytes(TOKEN_BYTES)))
-        if request.end_token and (request.first_token or _may_divide(validator)):
+        if request.end_token:
             stop = max(span.start, request.end_token.to_bytes(TOKEN_BYTES))
     limit = min(request.limit or PAGE_KEYS, PAGE_KEYS)
     scope = validator.scope(keyspace, request.consistency, request.region, request.r)
@@ -79,11 +75,6 @@ def build_scan(
         awaits_commands=not (request.collection or span.is_entries_only),
         accepts_loss=request.accepts_loss or what is ScanDetail.RECORDS, match=request.match,
     )  # fmt: skip
-
-
-def _may_divide(validator: Validator) -> bool:
-    """Return whether every member can coordinate the later token ranges of a scan."""
-    return not validator.peer_levels.lacking(FeatureLevel.TOKEN_RANGES, validator.topology.members)
 
 
 def scan_result(validator: Validator, scan: ClientList, page: ListResult) -> ScanResult:
@@ -101,7 +92,6 @@ def scan_result(validator: Validator, scan: ClientList, page: ListResult) -> Sca
         page.total,
         cursor,
         _token_of(page.place),
-        has_end_token=bool(scan.stop),
         is_at_end_token=b"" < scan.stop <= page.place,
         is_throttled=page.is_throttled,
         is_latched=page.is_latched,
@@ -116,8 +106,6 @@ def _token_of(place: bytes) -> int:
 def _cursor(validator: Validator, request: ClientList, place: bytes) -> bytes:
     """Return the cursor from which a scan continues at `place`."""
     position = _GENERATION.pack(request.keyspace.generation) + _within(request.span, place)
-    if validator.peer_levels.lacking(FeatureLevel.ENCRYPTED_CURSORS, validator.topology.members):
-        return _PLAINTEXT + position  # The client may send it to a node that is not upgraded yet.
     least = _GENERATION.size + TOKEN_BYTES + len(request.span.head)
     return validator.cursors.seal(position, purpose=_PURPOSE, min_bytes=least)
 
@@ -174,10 +162,7 @@ def _after_cursor(
     Raises:
         InvalidOperation: The cursor is invalid, or belongs to another scan or keyspace generation.
     """
-    if cursor.startswith(SEALED):
-        position = validator.cursors.open(cursor, purpose=_PURPOSE)
-    else:
-        position = cursor[len(_PLAINTEXT) :] if cursor.startswith(_PLAINTEXT) else b""
+    position = validator.cursors.open(cursor, purpose=_PURPOSE)
     place = position[_GENERATION.size :]
     if len(place) < TOKEN_BYTES or len(place) > _PLACE_BYTES_MAX:
         raise InvalidOperation(NO_CURSOR)
@@ -187,5 +172,5 @@ def _after_cursor(
         raise InvalidOperation(text)
     if place < span.start or (span.end and place > span.end):
         raise InvalidOperation("the cursor belongs to a different scan")
-    # Normalize the position. Otherwise a caller could forge cursors to probe other users' keys.
+    # Normalize the position. Otherwise another scan's cursor could probe other users' keys.
     return span.after(_within(span, place))

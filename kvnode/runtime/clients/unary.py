@@ -287,7 +287,7 @@ class UnaryCalls:
                 raise CallFailed(restored)
             return kv_pb2.RestoreResponse(restored=restored).SerializeToString()
         writes, expired = restored_writes(request, now_ms=wall_ms())
-        check_typed_writes(self._validator, writes, wall_ms() + self._limits.max_skew_ms)
+        check_typed_writes(writes, wall_ms() + self._limits.max_skew_ms)
         if request.region:
             writes = [write._replace(region=request.region) for write in writes]
         await self._execute(writes, context)

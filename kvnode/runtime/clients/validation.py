@@ -85,7 +85,6 @@ class Validator:
     ) -> None:
         self._number = number
         self.cursors = CursorCipher(cluster_key)
-        self.peer_levels = peer_levels or PeerLevels(0)
         self.now_us = now_us
         self._topology = topology
         self._limits = limits

@@ -4,8 +4,8 @@ In a request, an expiry or TTL of 0 means "use the keyspace's default TTL". In a
 in a response, an expiry of 0 means "never". A request therefore encodes "never" as `NEVER`, which
 the receiving node stores as 0.
 
-Nodes of version 0.2.0 and older store `NEVER` unchanged. It is later than any clock will show, so
-the value does not expire there either, and readers convert it with `stored_expiry`.
+Stores of 0.2.0 and earlier can hold `NEVER` itself. It is later than any clock will show, so such a
+value does not expire either, and readers convert it with `stored_expiry`.
 """
 
 from __future__ import annotations

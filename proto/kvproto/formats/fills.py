@@ -7,8 +7,7 @@ where it meets one (kvnode.core.versions.fills):
     4 mark | 4 random bytes | u64 floor (big-endian)
 
 The *floor* is a timestamp below that of any write since the miss. Versions up to it are old writes
-that arrive late, and do not invalidate the fill. Releases before 0.5.0 preserve the id, and treat
-the fill as any put with a context.
+that arrive late, and do not invalidate the fill.
 """
 
 from __future__ import annotations

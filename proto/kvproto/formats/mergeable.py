@@ -1,8 +1,8 @@
 """The mark of a mergeable write, whose version must stay a sibling until a client merges it.
 
 The client's `update` marks its writes, so that conflict resolution never discards one of them. The
-mark is a prefix of the write id. Every release preserves write ids in replication, hints, touches
-and backups, so a version keeps its mark even if it passes through an older node.
+mark is a prefix of the write id. Replication, hints, touches and backups preserve write ids, so a
+version keeps its mark.
 
 See docs/decisions/0041-updates-are-never-settled.md.
 """

@@ -9,7 +9,7 @@
     MARK      NUL "kvnode."
     manifest  u8 format 1 | u64 size | u32 part bytes | u32 parts | 32 bytes: name
     name      the first 16 bytes of the value's BLAKE2b-256, then 16 random bytes
-              (in older versions, the last 16 bytes of the BLAKE2b)
+              (in older manifests, the last 16 bytes of the BLAKE2b)
     id        32 bytes: BLAKE2b-256 of (u32 length of the key, key, name)
     index     u32; all numbers are big-endian
     card      u8 format 1 | u64 time since which the parts are unreferenced, in ms

@@ -11,7 +11,10 @@ LEASE_KEY_MARK = HIDDEN_KEY_MARK + b"lease\0"
 LEASE_KEY_BYTES = len(LEASE_KEY_MARK) + 24
 """The key of a part or a card is longer, so it cannot be mistaken for that of a lease."""
 LOCK_WRITE_MARK = b"\0lck"
-"""The start of the write id of every conditional put that writes a lock, since release 0.5.0."""
+"""The start of the write id of every conditional put that writes a lock.
+
+Locks that were stored before release 0.5.0 lack it.
+"""
 CACHE_LOCK_SUFFIX = b":get_or_set"
 """Ends the name of the collection that holds a lock of `get_or_set`. The entry's key consists of
 `CACHE_LOCK_DIGITS` hexadecimal digits.

@@ -4,7 +4,7 @@
     header  00-<32 hex digits>-<16 hex digits>-<2 hex digits>
 
 Numbers are little-endian. The `tracestate` of an operation travels in a field of its own,
-`trace_state`, because nodes of 0.2.0 accept only entries of exactly this size in `trace`.
+`trace_state`, because the entries of `trace` have a fixed size.
 
 Malformed trace context is ignored, and never fails a request. See
 https://www.w3.org/TR/trace-context/

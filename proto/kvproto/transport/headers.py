@@ -8,7 +8,6 @@ import logging
 from typing import Final
 
 from hpack import Decoder, Encoder, HPACKError, OversizedHeaderListError
-from hpack.table import HeaderTable
 
 from kvproto.transport.frames import ProtocolError
 
@@ -22,22 +21,10 @@ for _name in ("hpack.hpack", "hpack.table"):
     logging.getLogger(_name).setLevel(logging.INFO)
 
 
-class _EmptyTable(HeaderTable):
-    """An HPACK table that matches nothing, so that the encoder writes every header name in full.
-
-    kvnode 0.2.0 can decode only a part of HPACK's static table.
-    """
-
-    def search(self, name: bytes, value: bytes) -> None:
-        """Report that the header is not in the table."""
-
-
 def encode_headers(headers: dict[str, str]) -> bytes:
-    """Encode headers as HPACK literals, which neither use nor change the receiver's tables."""
-    encoder = Encoder()
-    encoder.header_table = _EmptyTable()
+    """Encode headers with HPACK, without using or changing the receiver's dynamic table."""
     never_indexed = [(name, value, True) for name, value in headers.items()]
-    return encoder.encode(never_indexed, huffman=False)
+    return Encoder().encode(never_indexed, huffman=False)
 
 
 class HeaderDecoder:

@@ -232,7 +232,7 @@ def load(context: ssl.SSLContext, files: Sequence[Path]) -> None:
     """Load the trusted authorities and, if given, a certificate and its key into a context.
 
     The key exchange groups stay at OpenSSL's defaults, which include X25519 and P-256. Python can
-    only narrow them to a single group, and nodes and clients of 0.2.0 offer P-256 alone.
+    only narrow them to a single group, which a peer may not offer.
 
     Raises:
         OSError: A file cannot be read. The message names it.

@@ -350,9 +350,6 @@ class Requests:
         request.prefix = rng.choice((*RIGHT_PREFIXES, *own, *own))
         if request.what == pb.LIST_COLLECTIONS:
             request.with_entries = rng.random() < 0.5
-        if item.keyspace == "default" and rng.random() < 0.3:
-            # This cursor is forged.
-            request.cursor = b"\x01" + bytes(8) + rng.randbytes(8) + b"other\0\1"
         needed = b"" if request.what == pb.LIST_RECORDS else request.prefix
         return Call(request, self._model.may("read", item.keyspace, needed))
 
@@ -405,7 +402,7 @@ class Requests:
         request = pb.ListConflictsRequest(
             keyspace=rng.choice(("", *KEYSPACES, *KEYSPACES)),
             limit=rng.choice((0, 5)),
-            after=rng.choice((b"", b"s" + bytes(8))),
+            state=rng.choice(("", "settled")),
         )
         return Call(request, self._model.may("read", request.keyspace))
 

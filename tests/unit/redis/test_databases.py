@@ -9,7 +9,6 @@ import pytest
 
 from kvnode.core.constants import CHANGES_KNOWN
 from kvnode.core.messages.events import ErrorCode, Failure, Outcome
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.rights import Right, Role
 from tests.support.clients.resp import Error
 from tests.unit.core.builders import DEFAULT, topology
@@ -111,12 +110,6 @@ def test_flush_needs_the_admin_right_and_is_audited(caplog):
         ("flush", "ada", "made, epoch 3"),
     ]
     assert entries[-1]["request"] == {"name": "db1"}
-
-
-async def test_flush_is_refused_while_a_member_runs_an_older_version(site):
-    site.node.peer_levels.record(site.node.number, FeatureLevel.V0_2)
-    assert "0.3.0 or later, which is missing for n1" in (await site.connect()("FLUSHDB")).text
-    assert not site.node.topology.has_flushes
 
 
 async def test_request_whose_generation_a_flush_has_ended_is_started_again(site, monkeypatch):

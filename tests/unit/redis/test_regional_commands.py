@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvnode.core.ring.features import CURRENT_LEVEL
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import node_session
 from kvnode.redis.typed.homes import replicas_of, serve
@@ -42,7 +41,6 @@ REPLIES = {
 def lose_link(site, *, is_noticed=True):
     """Let the other region's nodes connect, and then never respond."""
     for number in REMOTE:
-        site.node.peer_levels.record(number, CURRENT_LEVEL)
         site.node.coordinator.on_peer_up(number)
         if is_noticed:
             site.node.coordinator.on_peer_down(number)

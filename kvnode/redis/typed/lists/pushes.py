@@ -13,7 +13,6 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.replies import CommandError
@@ -35,10 +34,9 @@ def push_within_run(session: Session, key: bytes, end: bytes, items: list[bytes]
 
 
 def _push_group(session: Session, key: bytes, end: bytes, items: Sequence[bytes]) -> Steps[int]:
-    host, node = session.host, session.host.node
-    is_supported = not node.peer_levels.lacking(FeatureLevel.PLACED_PUSHES, node.topology.members)
+    host = session.host
     reply: Any
-    for _ in range(2 if is_supported else 0):
+    for _ in range(2):
         names = [position(host.clock.tick(host.wall_ms()), bool(end), host.random) for _ in items]
         placed = [part for pair in zip(names, items, strict=True) for part in pair]
         try:
@@ -51,6 +49,6 @@ def _push_group(session: Session, key: bytes, end: bytes, items: Sequence[bytes]
         else:
             host.clock.observe(Timestamp(reply[1]), host.wall_ms())
             return int(reply[0])
-    # A node is older, other commands are pushing too, or the list's end is far ahead of the clocks.
+    # Other commands are pushing too, or the list's end is far ahead of the clocks.
     reply = yield from call_home(session, key, list_push, [end, b"", *items])
     return int(reply)

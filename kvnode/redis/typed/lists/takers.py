@@ -14,7 +14,6 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.list_entries import COMMAND_ID_BYTES, command_id
@@ -132,9 +131,8 @@ def _pop_together(
 ) -> Steps[list[Items | CommandError | Alone]]:
     """Pop one item for each command id, in one call of the home."""
     commands = [command for command, _ in pops]
-    older = host.node.peer_levels.lacking(FeatureLevel.SHARED_POPS, host.node.topology.members)
-    if len(commands) == 1 or older:
-        return [ALONE] * len(commands)
+    if len(commands) == 1:
+        return [ALONE]
     session, moment = node_session(host, keyspace), new_moment(host, stops_time=False)
     session.terms = Terms(companions=tuple(attempt for _, attempt in pops if attempt))
     call = call_home(session, key, procedures.list_pop_each, [end, *commands])

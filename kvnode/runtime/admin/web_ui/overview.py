@@ -41,7 +41,7 @@ from kvnode.runtime.admin.web_ui.snapshot import (
 from kvnode.runtime.admin.web_ui.timeline import HOUR_STEP_S, chart
 from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.settings.toml import http_address
-from kvproto import kv_pb2, page_pb2
+from kvproto import page_pb2
 from kvproto.policy.usage import cluster_usage, node_usage
 from kvproto.text.formatting import elapsed
 from kvproto.transport.status import Code, StreamEnded
@@ -119,17 +119,9 @@ class Overview:
         # Connecting to another region, the TLS handshake and the call each take round trips.
         timeout_s = _POLL_TIMEOUT_S + 4e-6 * self._node.replica.round_trips_us.get(member.number, 0)
         try:
-            try:
-                path = "/kvnode.v1.Page/GetWork"
-                data = await call_unary(address, path, b"", timeout_s=timeout_s, tls=tls)
-                work = page_pb2.Work.FromString(data)
-            except StreamEnded as ended:
-                if ended.status.code is not Code.UNIMPLEMENTED:
-                    raise
-                # A node of version 0.1 reports its status, but not its activity.
-                path = "/kvnode.v1.Cluster/GetStatus"
-                data = await call_unary(address, path, b"", timeout_s=timeout_s, tls=tls)
-                work = page_pb2.Work(status=kv_pb2.Status.FromString(data))
+            path = "/kvnode.v1.Page/GetWork"
+            data = await call_unary(address, path, b"", timeout_s=timeout_s, tls=tls)
+            work = page_pb2.Work.FromString(data)
         except StreamEnded as ended:
             return DOWN if ended.status.code is Code.UNAVAILABLE else SILENT
         except DecodeError:
@@ -216,9 +208,7 @@ def _work(cluster: ClusterSnapshot) -> Json:
         "minute": chart((work.minute for work in cluster.living.values()), 1),
         "hour": chart((work.hour for work in cluster.living.values()), HOUR_STEP_S),
         "uncharted": [
-            member.id
-            for member in cluster.topology.members
-            if member.number not in cluster.living or not cluster.living[member.number].hour
+            member.id for member in cluster.topology.members if member.number not in cluster.living
         ],
         "operations": [
             {
@@ -258,7 +248,7 @@ def _node(cluster: ClusterSnapshot, member: Member) -> Json:
         "bytes": status.bytes,
         "reclaimable_bytes": status.reclaimable_bytes,
         "free_bytes": status.free_bytes,
-        "load": round(work.busy, 3) if work.seconds else None,
+        "load": round(work.busy, 3),
         "per_s": round(answered / max(work.seconds, 1e-3), 1),
         "memory_bytes": work.memory_bytes,
         "free_memory_bytes": work.free_memory_bytes,

@@ -91,13 +91,11 @@ class ClusterSnapshot:
 
     @cached_property
     def loads(self) -> dict[NodeNumber, float]:
-        """The fraction of time that each node is busy, for the serving nodes that report their
-        activity.
-        """
+        """The fraction of time that each serving node is busy."""
         return {
             number: work.busy
             for number, work in self.living.items()
-            if work.seconds and self.states[number] in ("up", "unproven")
+            if self.states[number] in ("up", "unproven")
         }
 
     @cached_property

@@ -52,7 +52,7 @@ class Store:
         rows = [kv_pb2.ListEntry(collection=c, key=k, value=v) for c, k, v in several]
         writes, expired = restored_writes(kv_pb2.RestoreRequest(entries=rows), now_ms=wall_ms())
         CALLER.set(ANYBODY)
-        check_typed_writes(self.site.validator, writes, wall_ms() + 1_000)
+        check_typed_writes(writes, wall_ms() + 1_000)
         for write in writes:
             assert not isinstance(result := await self.site.execute(write), Failure), result
         return expired

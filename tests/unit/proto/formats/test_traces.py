@@ -36,7 +36,7 @@ def test_malformed_traceparent_header_is_ignored(text: str):
     assert of_header(text) is None
 
 
-def test_tracestate_travels_without_changing_the_field_that_older_nodes_read():
+def test_tracestate_travels_without_changing_the_trace_field():
     frame = kv_pb2.PipelineRequest()
     traced = {7: ONE._replace(state="a=1"), 8: ONE}
     inject(frame, [*traced.items()])

@@ -227,13 +227,13 @@ def test_headers_round_trip(headers: dict[str, str]) -> None:
     assert HeaderDecoder().decode(encode_headers(headers)) == headers
 
 
-def test_header_names_are_spelled_out_because_0_2_0_lacks_most_of_the_static_table() -> None:
-    assert encode_headers({"authorization": "x"}) == b"\x10\x0dauthorization\x01x"
+def test_a_header_is_marked_as_never_to_be_indexed() -> None:
+    assert encode_headers({"authorization": "x"}) == b"\x1f\x08\x01x"
 
 
 def test_a_password_is_not_logged_at_debug_level(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("DEBUG")
-    HeaderDecoder().decode(b"\x40" + literal("authorization", "secret")[1:])
+    HeaderDecoder().decode(b"\x40\x0dauthorization\x06secret")
     assert not caplog.records
 
 

@@ -6,7 +6,6 @@ import pytest
 
 from kvnode.core.base.moment import Moment
 from kvnode.core.messages.events import ErrorCode
-from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.ring.topology import Topology
 from kvnode.core.settings import Limits
 from kvnode.redis.protocol.replies import CommandError, WrongType
@@ -44,7 +43,7 @@ class Cluster:
         )
         own_copy = SimpleNamespace(invalidate=lambda _: None, is_equal=lambda *_: False)
         node = SimpleNamespace(
-            number=number, topology=ring, coordinator=coordinator, peer_levels=PeerLevels(number),
+            number=number, topology=ring, coordinator=coordinator,
             replica=SimpleNamespace(space=SimpleNamespace(is_scarce=self.scarce.__contains__)),
             latches=SimpleNamespace(own_copy=own_copy),
         )  # fmt: skip
@@ -232,12 +231,9 @@ def test_a_failure_after_an_unanswered_run_is_uncertain_unless_the_procedure_rea
     assert cluster.error(example_read).code == "OOM"
 
 
-def test_nothing_runs_without_a_replica_or_while_a_member_is_too_old(cluster):
+def test_nothing_runs_without_a_replica(cluster):
     cluster.unhealthy.update(cluster.replicas)
     assert cluster.error(example_once).code == "NOREPLICAS"
-    cluster.unhealthy.clear()
-    cluster.hosts[cluster.outsider].node.peer_levels.record(cluster.replicas[2], FeatureLevel.V0_2)
-    assert "upgrade it first" in str(cluster.error(example_once))
     assert cluster.runs == []
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.ring.features import CURRENT_LEVEL
 from tests.unit.core.builders import topology
 from tests.unit.redis.builders import PATIENT, fails
 
@@ -15,7 +14,5 @@ pytestmark = pytest.mark.site(topology(3), **PATIENT)
     "command", ["LPOP k", "LREM k 0 a", "HDEL k a", "SREM k a", "SPOP k", "ZREM k a", "ZPOPMIN k"]
 )
 async def test_a_removal_is_refused_even_if_the_replica_has_nothing_to_remove(site, command):
-    for number in (2, 3):
-        site.node.peer_levels.record(number, CURRENT_LEVEL)
     reply = await site.connect()(command)
     assert fails(reply, "NOREPLICAS"), reply

@@ -7,7 +7,6 @@ from itertools import combinations, count, islice
 import pytest
 
 from kvnode.core.messages.events import ErrorCode, Failure, Outcome
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.rights import Right, Role, User
 from kvnode.core.settings import Limits
 from kvnode.core.typed_keys import MEMBER_MARK, KeyType
@@ -144,15 +143,6 @@ async def test_concurrent_pops_share_one_call_and_one_release(site, home_calls):
     assert await pop_at_once(site, 5) == [b"a", b"b", b"c", None, None]
     assert await stored_names(site, b"k") == []
     assert home_calls == ["list_pop_each", "list_release"]
-
-
-@pytest.mark.slow
-async def test_pops_share_no_call_while_a_node_runs_an_older_release(site, home_calls):
-    await site.connect()("RPUSH", "k", "a", "b")
-    node = site.redis.host.node
-    node.peer_levels.record(node.number, FeatureLevel.V0_3)
-    assert sorted(await pop_at_once(site, 2)) == [b"a", b"b"]
-    assert home_calls[:2] == ["list_pop", "list_pop"]
 
 
 @pytest.mark.slow

@@ -232,7 +232,7 @@ def test_only_the_current_generation_of_a_keyspace_is_listed() -> None:
 
 
 @pytest.mark.parametrize(
-    "request_", [{"state": "closed"}, {"after": b"?k"}], ids=["state", "token"]
+    "request_", [{"state": "closed"}, {"after": b"ok"}], ids=["state", "forged token"]
 )
 def test_invalid_state_or_page_token_is_rejected(request_: dict[str, Any]) -> None:
     data = kv_pb2.ListConflictsRequest(**request_).SerializeToString()

@@ -1,4 +1,4 @@
-"""Cursors reveal nothing, cannot be altered, and those of released versions still work."""
+"""Cursors reveal nothing, and cannot be altered or forged."""
 
 from __future__ import annotations
 
@@ -9,14 +9,11 @@ from hypothesis import strategies as st
 from kvnode.core.keys import encode_key, head_of
 from kvnode.core.messages.scans import ListResult
 from kvnode.core.requests.key_ranges import next_in_range
-from kvnode.core.ring.features import FeatureLevel, PeerLevels
-from kvnode.core.settings import Limits
 from kvnode.runtime.clients.cursors import CursorCipher
-from kvnode.runtime.clients.validation import InvalidOperation, Validator
+from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2
 from tests.support.core.list_pages import encode_page, list_of
-from tests.unit.core.builders import topology
-from tests.unit.runtime.builders import CLUSTER_KEY, NOW, validator
+from tests.unit.runtime.builders import validator
 
 OWN = encode_key("default", b"ann:1")
 OTHERS = [
@@ -25,12 +22,11 @@ OTHERS = [
     encode_key("another", b"secret"),
     encode_key("vault", b"secret", b"entry" * 500),
 ]
-PLAINTEXT = b"\x01" + bytes(8)
 
 
-def cursor_at(place: bytes, node: Validator | None = None) -> bytes:
-    node = node or validator()
-    request = list_of(node, kv_pb2.ListRequest(prefix=b"ann:"), 1_000)
+def cursor_at(place: bytes, prefix: bytes = b"ann:") -> bytes:
+    node = validator()
+    request = list_of(node, kv_pb2.ListRequest(prefix=prefix), 1_000)
     return encode_page(node, request, ListResult(1, (), 0, place)).next
 
 
@@ -48,38 +44,29 @@ def test_neither_the_bytes_nor_the_length_of_a_cursor_show_another_key():
         assert cursor_at(place) != cursor
 
 
-def test_any_node_continues_from_an_encrypted_cursor_or_one_of_0_2_0():
-    assert start_of(cursor_at(OWN)) == start_of(PLAINTEXT + OWN) == OWN
+def test_any_node_continues_from_a_cursor():
+    assert start_of(cursor_at(OWN)) == OWN
 
 
-def test_a_forged_cursor_changes_only_the_start_and_cannot_probe_other_keys():
+def test_an_unencrypted_position_is_refused():
+    with pytest.raises(InvalidOperation, match="invalid scan cursor"):
+        start_of(b"\x01" + bytes(8) + OWN)
+
+
+def test_another_scans_cursor_changes_only_the_start_and_cannot_probe_other_keys():
     honest = list_of(validator(), kv_pb2.ListRequest(prefix=b"ann:"), 1_000).span
     for place in OTHERS:
-        request = kv_pb2.ListRequest(prefix=b"ann:", cursor=PLAINTEXT + place)
+        request = kv_pb2.ListRequest(prefix=b"ann:", cursor=cursor_at(place, prefix=b""))
         span = list_of(validator(), request, 1_000).span
         assert span._replace(start=honest.start) == honest
         assert span.start[8:] in (honest.head, b"\xff")
 
 
-def test_a_cursor_for_a_cluster_with_an_older_node_is_plaintext_without_the_other_key():
-    known, levels = topology(), PeerLevels(1)
-    levels.record(2, FeatureLevel.V0_2)
-    node = Validator(
-        lambda: known,
-        Limits(),
-        cluster_key=CLUSTER_KEY,
-        now_us=lambda: NOW,
-        peer_levels=levels,
-    )
-    assert cursor_at(OWN, node) == PLAINTEXT + OWN
-    assert cursor_at(OTHERS[0], node) == PLAINTEXT + OTHERS[0][:8] + b"\xff"
-
-
 @pytest.mark.slow
 def test_an_altered_or_truncated_cursor_is_refused():
     cursor = cursor_at(OWN)
-    for at in range(1, len(cursor)):
-        for bad in (cursor[:at], cursor[:at] + bytes([cursor[at] ^ 1]) + cursor[at + 1 :]):
+    for at in range(len(cursor)):
+        for bad in (cursor[: at or 1], cursor[:at] + bytes([cursor[at] ^ 1]) + cursor[at + 1 :]):
             with pytest.raises(InvalidOperation, match="invalid scan cursor"):
                 start_of(bad)
 

@@ -45,6 +45,11 @@ def test_a_cursor_says_where_the_next_page_begins() -> None:
     assert not encode_page(validator(), request, ListResult(1, (), 0, b"")).next
 
 
+def test_cursor_from_a_different_scan_is_rejected() -> None:
+    with pytest.raises(InvalidOperation, match="different scan"):
+        asked(collection=b"room", cursor=cursor(asked(), bytes(9)))
+
+
 def test_cursor_from_a_dropped_keyspace_is_rejected() -> None:
     made, _, again = generations_of_carts()
     page = list_of(validator(made), kv_pb2.ListRequest(keyspace="carts"), 1_000)
@@ -60,7 +65,6 @@ def test_cursor_from_a_dropped_keyspace_is_rejected() -> None:
         ({"start": b"a"}, "not ordered"),
         ({"reverse": True}, "not ordered"),
         ({"cursor": b"x"}, "invalid scan cursor"),
-        ({"collection": b"room", "cursor": b"\x01" + bytes(17)}, "different scan"),
         ({"what": 9}, "unknown value 9"),
         ({"keyspace": "none"}, "does not exist"),
         ({"r": 4}, "r must be"),

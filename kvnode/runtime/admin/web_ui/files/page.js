@@ -180,9 +180,8 @@ function renderNodes(nodes) {
       return [button];
     },
     cells(node) {
-      // A node that is down reports nothing, and a 0.1 node reports its status but no activity.
+      // A node that is down reports nothing.
       const hasStatus = node.bytes !== undefined;
-      const hasActivity = typeof node.load === "number";
       const outage = node.outage ? ` for ${node.outage.is_exact ? "" : "at least "}${elapsed(node.outage.seconds)}` : "";
       return [
         stateOf(node)[0] + outage + (node.why ? `: ${node.why}` : ""),
@@ -194,9 +193,9 @@ function renderNodes(nodes) {
         hasStatus ? size(node.bytes) : NO_VALUE,
         node.reclaimable_bytes ? size(node.reclaimable_bytes) : NO_VALUE,
         node.free_bytes ? size(node.free_bytes) : NO_VALUE,
-        hasActivity ? size(node.memory_bytes) : NO_VALUE,
-        hasActivity ? rate(node.per_s) : NO_VALUE,
-        hasActivity ? percent(node.load) : NO_VALUE,
+        hasStatus ? size(node.memory_bytes) : NO_VALUE,
+        hasStatus ? rate(node.per_s) : NO_VALUE,
+        hasStatus ? percent(node.load) : NO_VALUE,
       ];
     },
     decorate(row, node) {
@@ -387,7 +386,6 @@ function drawCharts() {
   }
   const points = (values, step) => values.map((value, index) => [step * (values.length - 1 - index), value]);
   const latency = ({ p50_ms, p99_ms, step_s }) => [{ points: points(p99_ms, step_s), style: "second" }, { points: points(p50_ms, step_s) }];
-  // Unlike `minute`, `history` includes the nodes that are older than 0.4.
   drawChart("throughput", MINUTE, [{ points: points(history, 1), filled: true }], compact.format);
   drawChart("latency", MINUTE, latency(minute), duration);
   drawChart("throughput-hour", HOUR, [{ points: points(hour.per_s, hour.step_s), filled: true }], compact.format);

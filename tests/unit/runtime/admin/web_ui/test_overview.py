@@ -12,7 +12,6 @@ import pytest
 from kvnode.runtime.admin.web_ui import overview
 from kvnode.runtime.admin.web_ui.overview import to_json
 from kvnode.runtime.admin.web_ui.snapshot import DOWN
-from kvproto import page_pb2
 from tests.unit.core.builders import DEFAULT, topology
 from tests.unit.runtime.admin.web_ui.builders import add_operations, snapshot, work
 
@@ -94,12 +93,6 @@ def test_key_estimate_is_a_range_if_replication_factors_differ():
     nodes = [work(f"n{number}", records=900) for number in range(1, 4)]
     storage = to_json(snapshot(*nodes, known=known), 1)["storage"]
     assert storage == {"bytes": 3 * 10**9, "keys_min": 900, "keys_max": 2700}
-
-
-def test_member_that_reports_only_its_status_is_listed_without_load():
-    old = page_pb2.Work(status=work("n2", records=7).status)
-    node = to_json(snapshot(work("n1"), old, work("n3")), 1)["nodes"][1]
-    assert (node["state"], node["records"], node["load"]) == ("up", 7, None)
 
 
 def test_ring_is_omitted_if_the_browser_has_the_current_epoch():
