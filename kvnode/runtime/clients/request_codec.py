@@ -42,7 +42,6 @@ from kvnode.runtime.clients.columns import DIGESTS, GETS, PUTS, columns_of, name
 from kvnode.runtime.clients.validation import (
     InvalidOperation,
     Validator,
-    has_expiry,
     name_node,
     storage_key,
 )
@@ -269,14 +268,12 @@ def encode_forwards(
     keyspaces: dict[str, int] = {}
     rows = []
     for write in writes:
-        operation, expires_ms = write.operation, write.operation.expires_ms
-        if write.keyspace.ttl_s is not None and has_expiry(operation):
-            expires_ms = requested_expiry(expires_ms)  # Older nodes replace 0 by the default TTL.
+        operation = write.operation
         _, name, entry = decode_key(write.key)
         flags = _FLAGS_OF[type(operation)] | operation.is_explicit * _EXPLICIT
         rows.append((
             write.id, keyspaces.setdefault(write.keyspace.name, len(keyspaces)), entry or name,
-            flags | _IN_COLLECTION if entry else flags, operation.value, expires_ms,
+            flags | _IN_COLLECTION if entry else flags, operation.value, operation.expires_ms,
             validator.signed_context(write), write.write_id, write.timestamp,
             write.w if write.scope is None else write.scope.needed,
             max(1, (write.deadline_us - now) // 1_000), name if entry else b"",

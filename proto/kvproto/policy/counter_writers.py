@@ -13,8 +13,7 @@ Invariants:
   can later fold its total into one sum, or purge the counter if that is deleted or expired.
 
 The first 27 bits of an id are minutes since 1970, and the other 37 a fraction of that minute. The
-id ends a day after that time. A writer gets a shorter life by backdating its id, which nodes of
-every release accept.
+id ends a day after that time. A writer gets a shorter life by backdating its id.
 
 The writes are sent by kvclient._routing.increments and kvnode.runtime.clients.increments.
 """

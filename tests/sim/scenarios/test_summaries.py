@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.messages.events import ReplicaWrite
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.membership import RemoveNode
 from kvnode.redis.typed.summaries import SCANNED_MEMBERS, Inquiry
 from tests.sim.scenarios.stage import is_exchange
@@ -173,14 +172,3 @@ def test_sizes_stay_exact_while_a_replica_leaves(stage):
         stage.run(0.2)
     warm(stage, [a, b, other], "SCARD K")
     assert summarized(stage, other, "SCARD K") == size
-
-
-def test_replicas_of_an_older_release_are_not_asked(stage):
-    a, b, c, _ = stage.nodes
-    fill_set(stage)
-    levels = stage.world.hosts[a].incarnation.peer_levels
-    levels.record(b, FeatureLevel.V0_3)
-    assert summarized(stage, a, "SCARD K") == MANY
-    levels.record(c, FeatureLevel.V0_3)
-    before = hits(stage, a)
-    assert (call(stage, a, "SCARD K"), hits(stage, a)) == (MANY, before)

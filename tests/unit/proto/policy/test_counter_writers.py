@@ -119,6 +119,6 @@ def test_writer_id_outlasts_the_retries_of_its_write() -> None:
     assert life_of(tally, NOW_MS, float("inf")) == 120 + LIFE_MS // 1000
 
 
-def test_writer_id_of_a_released_client_ends_after_a_day() -> None:
+def test_a_writer_id_that_is_not_backdated_ends_after_a_day() -> None:
     minute = NOW_MS // 60_000
     assert writer_end_ms(minute << 37) == (minute + 24 * 60) * 60_000

@@ -176,7 +176,7 @@ def test_restoring_a_value_resets_the_grace_period(store: Memory) -> None:
 
 
 def test_a_value_without_a_card_gets_one(store: Memory) -> None:
-    """Older versions stored no cards."""
+    """Stores of 0.1.0 have no cards."""
     manifest = store.load(b"k", b"0123456789", has_card=False)
     store.values[b"fake"] = (Manifest(size=9, part_bytes=3, name=bytes(32)).encoded(),)
     store.scrub()
