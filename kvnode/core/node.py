@@ -157,13 +157,12 @@ class Node:
         conflicts: ConflictLog | None = None,
         proposer: Proposer | None = None,
         job_failures: JobFailures | None = None,
-        peer_levels: PeerLevels | None = None,
         disk_usage: Callable[[], DiskUsage] = DiskUsage,
     ) -> None:
         self.limits, self.cluster_key = limits, cluster_key
-        self.peer_levels = peer_levels or PeerLevels(number)
+        self.peer_levels = PeerLevels(number)
         self.clock = HybridClock(max_skew_ms=limits.max_skew_ms)
-        self.proposer = proposer or Proposer(number, actor, topology, self.peer_levels)
+        self.proposer = proposer or Proposer(number, actor, topology)
         proofs = proofs or UnprovenPartitions(number, topology, self.proposer.voter.store_id)
         self.replica = Replica(
             number, actor, topology, self.clock, node_clock,
@@ -183,20 +182,19 @@ class Node:
         )
         self.acceptor = KeyAcceptor(self.replica, eligibility)
         switch = ConditionalWritesSwitch(
-            lambda: self.topology, self.peer_levels, self.propose, self.proposer.why_undecidable
+            self.proposer.obstacle, self.propose, self.proposer.why_undecidable
         )
         self.coordinator = Coordinator(
             self.replica, self.fallback, limits, cluster_key=cluster_key, first_id=first_id,
             acceptor=self.acceptor, enable_conditional=switch.enable,
         )  # fmt: skip
         own_copy = OwnCopy(self.replica, self.coordinator.direct)
-        self.latches = Latches(number, lambda: self.replica.topology, self.peer_levels, own_copy)
+        self.latches = Latches(number, lambda: self.replica.topology, own_copy)
         self.space: Space = self.replica.space
         self.space.is_healthy = self.coordinator.is_healthy
         self.hint_relay = HintRelay(
-            self.runner, self.fallback, hints, limits,
-            levels=self.peer_levels, is_healthy=self.coordinator.is_healthy,
-        )  # fmt: skip
+            self.runner, self.fallback, hints, limits, is_healthy=self.coordinator.is_healthy
+        )
         self.slices = SliceReader(self.replica, self.runner, self.hint_relay, self.latches.table)
         self.pages = ScanCoordinator(
             self.replica, self.coordinator, self.slices, self.latches, cluster_key=cluster_key

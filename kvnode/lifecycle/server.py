@@ -312,7 +312,7 @@ class Server:
             forwarder=Forwarder(
                 CLIENTS,
                 why_sick=lambda: BLOCKED if self._pump.is_blocked else self.node.why_clock_is_off,
-                targets=lambda: self._links.forwarding_targets(self.node.peer_levels),
+                targets=self._links.forwarding_targets,
                 tls=self._tls,
             ),
         )

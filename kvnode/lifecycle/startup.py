@@ -40,7 +40,6 @@ from kvnode.core.replica.lost_ranges import LOST, LOST_END, UNREADABLE, decode_s
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.paxos_marks import PaxosMarks, marks_key
 from kvnode.core.replica.record_count import RECORDS
-from kvnode.core.ring.features import PeerLevels
 from kvnode.core.ring.topology import FIRST_EPOCH, Member, NodeId, Topology
 from kvnode.core.settings import Limits
 from kvnode.core.tasks.failures import JobFailures
@@ -161,8 +160,7 @@ def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tupl
         counted = None
     trees.recount(counted, estimate=engine.approximate_count())
     shares = log_shares(limits, start.disk_bytes)
-    peer_levels = PeerLevels(member.number)
-    proposer = _known_agreement(engine, topology, member.number, start.incarnation, peer_levels)
+    proposer = _known_agreement(engine, topology, member.number, start.incarnation)
     marks, fences = _known_paxos_state(engine, topology)
     node = Node(
         number=member.number,
@@ -179,7 +177,6 @@ def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tupl
         job_failures=start.job_failures,
         disk_usage=start.disk_usage,
         scan=engine.scan,
-        peer_levels=peer_levels,
     )
     node.replica.proofs.fences.load(fences)
     (origin,) = _required(engine, "the journal's id", [ORIGIN])
@@ -216,7 +213,7 @@ def _known_paxos_state(engine: Engine, topology: Topology) -> tuple[PaxosMarks, 
 
 
 def _known_agreement(
-    engine: Engine, topology: Topology, number: NodeNumber, incarnation: int, levels: PeerLevels
+    engine: Engine, topology: Topology, number: NodeNumber, incarnation: int
 ) -> Proposer:
     """Return the node's Paxos state for topology changes, with the promises from its store.
 
@@ -235,7 +232,6 @@ def _known_agreement(
         number,
         incarnation,
         topology,
-        levels,
         voter=voter,
         encode=lambda following: encode_topology(following).SerializeToString(),
         decode=lambda data: decode_topology(kv_pb2.Topology.FromString(data)),

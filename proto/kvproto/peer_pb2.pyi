@@ -690,8 +690,6 @@ class Hello(_message.Message):
     FINAL_FIELD_NUMBER: _builtins.int
     RESTORED_FIELD_NUMBER: _builtins.int
     OWNERS_FIELD_NUMBER: _builtins.int
-    VOTES_FIELD_NUMBER: _builtins.int
-    COUNTS_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     AGREED_MS_FIELD_NUMBER: _builtins.int
     IN_MEMORY_FIELD_NUMBER: _builtins.int
@@ -723,11 +721,8 @@ class Hello(_message.Message):
     """The operator has declared that the node at the other location is gone."""
     owners: _builtins.int
     """A digest of partition ownership in the frame's epoch. 0 if not sent."""
-    votes: _builtins.bool
-    """Release 0.2.0 reads these two flags instead of `feature_level`, and sends both. Release 0.1.0 sends neither."""
-    counts: _builtins.bool
     feature_level: _builtins.int
-    """See kvnode.core.ring.features. 0 from releases up to 0.2.0."""
+    """See kvnode.core.ring.features."""
     in_memory: _builtins.bool
     """The sender loses its data when it restarts. Not sent before 0.5.0."""
     receiver: _builtins.str
@@ -767,8 +762,6 @@ class Hello(_message.Message):
         final: _builtins.bool = ...,
         restored: _builtins.bool = ...,
         owners: _builtins.int = ...,
-        votes: _builtins.bool = ...,
-        counts: _builtins.bool = ...,
         feature_level: _builtins.int = ...,
         agreed_ms: _abc.Iterable[_builtins.int] | None = ...,
         in_memory: _builtins.bool = ...,
@@ -782,7 +775,7 @@ class Hello(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "agreed_ms", b"agreed_ms", "claimed_ms", b"claimed_ms", "counts", b"counts", "earlier", b"earlier", "feature_level", b"feature_level", "final", b"final", "in_memory", b"in_memory", "incarnation", b"incarnation", "known_earlier", b"known_earlier", "known_incarnation", b"known_incarnation", "known_start", b"known_start", "node", b"node", "owners", b"owners", "place", b"place", "progress_incarnation", b"progress_incarnation", "progress_turn", b"progress_turn", "reason", b"reason", "receiver", b"receiver", "receiver_address", b"receiver_address", "refused", b"refused", "restored", b"restored", "start_number", b"start_number", "votes", b"votes", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "agreed_ms", b"agreed_ms", "claimed_ms", b"claimed_ms", "earlier", b"earlier", "feature_level", b"feature_level", "final", b"final", "in_memory", b"in_memory", "incarnation", b"incarnation", "known_earlier", b"known_earlier", "known_incarnation", b"known_incarnation", "known_start", b"known_start", "node", b"node", "owners", b"owners", "place", b"place", "progress_incarnation", b"progress_incarnation", "progress_turn", b"progress_turn", "reason", b"reason", "receiver", b"receiver", "receiver_address", b"receiver_address", "refused", b"refused", "restored", b"restored", "start_number", b"start_number", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -40,7 +40,6 @@ from kvnode.core.replica.hints import (
     owner_bounds,
     split_hint_key,
 )
-from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.settings import Limits
 from kvnode.core.tasks.runner import Runner, TaskGroup
 from kvnode.core.tasks.steps import Ask, Responses, Steps, Together
@@ -62,11 +61,10 @@ class HintRelay:
         hints: Hints,
         limits: Limits,
         *,
-        levels: PeerLevels,
         is_healthy: Callable[[NodeNumber], bool],
     ) -> None:
         self._runner, self._fallback, self._hints = runner, fallback, hints
-        self._limits, self._levels, self._is_healthy = limits, levels, is_healthy
+        self._limits, self._is_healthy = limits, is_healthy
         self._tasks: TaskGroup[object] = TaskGroup(runner)
 
     def on_write(self, sender: NodeNumber, write: ReplicaWrite, out: Outbox, now: Instant) -> None:
@@ -88,8 +86,7 @@ class HintRelay:
         """
         reply = self._fallback.on_read(read, now)
         others = (node for node in self._fallback.owners_of(read.key) if node != sender)
-        is_understood = self._levels.supports(sender, FeatureLevel.WEAK_RESPONSES)
-        if reply.record and is_understood and all(map(self._is_healthy, others)):
+        if reply.record and all(map(self._is_healthy, others)):
             return reply._replace(status=Status.UNPROVEN)
         return reply
 

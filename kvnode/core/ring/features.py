@@ -133,27 +133,27 @@ class FeatureLevel(IntEnum):
     KEPT_TTLS = V0_8
     """Applies a request's `keep_ttl` at a key's home (kvnode.redis.state.terms)."""
 
-    ALL_WRITE_OPERATIONS = V0_3
-    """Coordinates every kind of forwarded write. A release that adds a kind raises this level."""
+    V0_9 = 9
+    """Release 0.9.0."""
 
 
+OLDEST_LEVEL = FeatureLevel.V0_8
+"""The lowest level that a peer may have (kvnode.runtime.peers.version_gate)."""
 CURRENT_LEVEL = max(FeatureLevel)
 """The feature level that this node supports and announces to its peers."""
 
 
 class PeerLevels:
-    """The feature level of each peer, as of its latest handshake with this process.
+    """The feature level of each peer, as of its latest handshake with this node.
 
-    Before the first handshake a peer's level is unknown. Such a peer is assumed to be up to date,
-    so that a node that is down does not disable a feature. Where a wrong guess would do lasting
-    harm, pass `unknown=FeatureLevel.V0_1`.
+    The levels outlast a restart (kvnode.runtime.peers.remembered_levels). A peer that has never
+    announced a level counts as having `OLDEST_LEVEL`.
     """
 
-    __slots__ = ("_levels", "_remembered")
+    __slots__ = ("_levels",)
 
     def __init__(self, own_number: int) -> None:
         self._levels = {own_number: CURRENT_LEVEL}
-        self._remembered: dict[int, FeatureLevel] = {}
 
     def record(self, node: int, level: FeatureLevel) -> None:
         """Record the feature level that a peer announced. A downgrade of the peer lowers its
@@ -161,34 +161,12 @@ class PeerLevels:
         """
         self._levels[node] = level
 
-    def remember(self, node: int, level: FeatureLevel) -> None:
-        """Record the level that a peer announced to an earlier process of this node."""
-        self._remembered[node] = level
-
-    def unconfirmed(self, feature: FeatureLevel, members: Iterable[Member]) -> list[str]:
-        """Return the ids of the members whose last known level, even from before a restart of this
-        node, does not include a feature. The peer may have been downgraded since.
-        """
-        known = self._remembered | self._levels
-        return [member.id for member in members if known.get(member.number, 0) < feature]
-
     def supports(self, node: int, feature: FeatureLevel) -> bool:
-        """Return whether one peer supports a feature."""
-        return self._levels.get(node, CURRENT_LEVEL) >= feature
+        """Return whether one peer is known to support a feature."""
+        return self._levels.get(node, OLDEST_LEVEL) >= feature
 
-    def lacking(
-        self,
-        feature: FeatureLevel,
-        members: Iterable[Member],
-        *,
-        unknown: FeatureLevel = CURRENT_LEVEL,
-    ) -> list[str]:
-        """Return the ids of the members that do not support a feature.
+    def lacking(self, feature: FeatureLevel, members: Iterable[Member]) -> list[str]:
+        """Return the ids of the members that are not known to support a feature."""
+        return [member.id for member in members if not self.supports(member.number, feature)]
 
-        Args:
-            feature: The feature that is about to be used.
-            members: The members that must support it.
-            unknown: The level to assume for a member that has not announced one.
-        """
-        levels = self._levels
-        return [member.id for member in members if levels.get(member.number, unknown) < feature]
+    unconfirmed = lacking

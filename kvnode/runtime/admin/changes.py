@@ -177,7 +177,7 @@ class ChangeCalls:
         topology, view = self._node.topology, self._view(joining)
         try:
             self._node.proposer.check(changes)
-            planned = plan(topology, changes, view, may_split=self._node.proposer.may_split)
+            planned = plan(topology, changes, view)
         except InvalidChange as exc:
             await abort_call(context, _CODES[ProposalResult.IMPOSSIBLE], str(exc), exc.reason)
             raise

@@ -10,14 +10,14 @@ from collections.abc import Callable
 from typing import Any
 
 from kvnode.core.node import Node
-from kvnode.core.ring.features import CURRENT_LEVEL, FeatureLevel
+from kvnode.core.ring.features import CURRENT_LEVEL
 from kvnode.core.ring.topology import PLANNED_EPOCH
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.known_peers import KnownPeers
 from kvnode.runtime.peers.metadata_writer import MetadataWriter
 from kvnode.runtime.peers.rollbacks import EARLIER_MAX
 from kvnode.runtime.peers.topology_installer import TopologyInstaller
-from kvnode.runtime.peers.version_gate import VersionGate, level_of
+from kvnode.runtime.peers.version_gate import is_supported, level_of
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.runtime.topology_codec import digest_of_owners
 from kvnode.storage.port import StorageError
@@ -25,8 +25,8 @@ from kvproto import peer_pb2
 
 
 def new_hello(**fields: Any) -> peer_pb2.Hello:
-    """Return a handshake message that announces this node's feature level to every release."""
-    return peer_pb2.Hello(feature_level=CURRENT_LEVEL, votes=True, counts=True, **fields)
+    """Return a handshake message that announces this node's feature level."""
+    return peer_pb2.Hello(feature_level=CURRENT_LEVEL, **fields)
 
 
 class Handshaker:
@@ -37,7 +37,6 @@ class Handshaker:
         identity: This node's id and incarnation.
         peers: Records the senders of hellos.
         installer: Knows whether this node is a member.
-        versions: Recognizes peers that are too old.
         writer: Stores the changes that a hello causes.
         fail: Stops the node with an error.
         machine_ms: The machine's wall clock, without the correction.
@@ -50,14 +49,13 @@ class Handshaker:
         peers: KnownPeers,
         installer: TopologyInstaller,
         *,
-        versions: VersionGate,
         writer: MetadataWriter,
         fail: Callable[[BaseException], None],
         machine_ms: Callable[[], int],
     ) -> None:
         self._node, self._replica = node, node.replica
         self._identity, self._peers = identity, peers
-        self._installer, self._versions = installer, versions
+        self._installer = installer
         self._writer, self._fail, self._machine_ms = writer, fail, machine_ms
         self._is_rejected = False
 
@@ -86,21 +84,12 @@ class Handshaker:
             in_memory=self._node.limits.memory_store_bytes > 0,
         )
 
-    def receiver_of(self, hello: peer_pb2.Hello) -> str:
-        """Return the id of the node that a handshake is meant for.
-
-        A release before 0.6.0 reveals that only by the incarnation that it expects.
-        """
-        return hello.receiver or self._peers.owner_of(hello.known_incarnation) or self._identity.id
-
     def needs_topology(self, frame: peer_pb2.PeerFrame) -> bool:
         """Return whether this frame's sender has an older topology and needs ours in the handshake.
 
         A node that missed many changes or lost its disk may know none of the current members.
         """
-        is_understood = level_of(frame.hello) >= FeatureLevel.TOPOLOGY_CHANGES
-        is_older = frame.epoch < self._replica.topology.epoch
-        return is_older and is_understood and not self._versions.outdated(frame.hello)
+        return frame.epoch < self._replica.topology.epoch and is_supported(frame.hello)
 
     def dissent(self, frame: peer_pb2.PeerFrame) -> str | None:
         """Return a reason to reject a peer that disagrees on partition ownership, or None.
@@ -116,8 +105,7 @@ class Handshaker:
         return (
             f"{self._identity.id} and {frame.hello.node} disagree on partition ownership: their "
             "cluster.toml must list the same nodes in the same order, with the same "
-            "partitions, racks, weights and n, and a new cluster of more than five nodes must "
-            "start with one version of kvnode"
+            "partitions, racks, weights and n"
         )
 
     def on_hello(self, hello: peer_pb2.Hello, *, is_answer: bool = True) -> None:
@@ -142,6 +130,7 @@ class Handshaker:
             self._installer.membership.on_new(hello.node)
         if member is not None:
             self._node.peer_levels.record(member.number, level_of(hello))
+            self._node.proposer.on_handshake(member.number)
             self._identity.addresses.on_hello(hello)
 
     def on_rejected_permanently(self, why: str) -> None:

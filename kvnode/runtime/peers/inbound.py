@@ -7,7 +7,8 @@ Invariants:
 - The first frame of a stream is a handshake message (hello).
 - The handshake rejects a node of another cluster, a second live process with a node's id, and a
   copy of a data directory that is in use elsewhere (kvnode.runtime.peers.incarnations).
-- A hello that is meant for another node, or comes from a copy, changes nothing on this node.
+- A hello that is meant for another node, or comes from a copy or from an unsupported release
+  (kvnode.runtime.peers.version_gate), changes nothing on this node.
 - No request that has waited through a pause of the process runs.
 - A request made under an older topology is rejected, and the reply carries the newer topology.
 """
@@ -62,6 +63,7 @@ from kvnode.runtime.peers.latches import IncomingLatches
 from kvnode.runtime.peers.link import BULK, LINK, payload
 from kvnode.runtime.peers.local_member import LocalMember
 from kvnode.runtime.peers.publications import Publication, decode_publications
+from kvnode.runtime.peers.version_gate import is_supported
 from kvnode.runtime.pump import BLOCKED, Pump
 from kvnode.runtime.watchdog import CheckPause, never_paused
 from kvproto import peer_pb2
@@ -344,15 +346,8 @@ class InboundLinks:
             self.clock.call_later(_DRAIN_US / 1e6, self._end_overdue)
 
     def broadcast_topology(self) -> None:
-        """Send the new topology to every peer now, ahead of any reply that depends on it.
-
-        A peer that is too old for the topology is disconnected instead, and learns the reason in
-        its next handshake.
-        """
+        """Send the new topology to every peer now, ahead of any reply that depends on it."""
         for accepted in list(self._streams.values()):
-            if self.local.versions.outdated_since_handshake(accepted.number):
-                accepted.end()
-                continue
             accepted.needs_topology = True
             if not accepted.is_bulk:
                 accepted.answer_heartbeat()
@@ -382,13 +377,11 @@ class InboundLinks:
             new_queue: Creates the queue of replies, from the arguments of `Outgoing`.
 
         Raises:
-            StreamEnded: Since the handshake, the store has blocked or the peer has become too old.
+            StreamEnded: The store has blocked since the handshake.
         """
         assert handshake.member is not None
         number, incarnation = handshake.member.number, handshake.frame.hello.incarnation
         self.require_room()
-        if why := self.local.versions.outdated_since_handshake(number):
-            raise StreamEnded(Code.FAILED_PRECONDITION, why)
         accepted = InboundLink(number, incarnation, self, new_queue, is_bulk=kind == BULK)
         for earlier in self._of(number):
             # End the peer's old stream of the same kind, and any streams from its previous run.
@@ -424,7 +417,9 @@ class InboundLinks:
             raise StreamEnded(Code.PERMISSION_DENIED, text, Reason.OTHER_CLUSTER)
         _require_own(frame.hello.node)
         handshake = Handshake(frame, topology.member(frame.hello.node))
-        if (receiver := self.local.handshaker.receiver_of(frame.hello)) != self.local.id:
+        if not is_supported(frame.hello):
+            handshake.refusal = self._refuse_outdated(frame.hello)
+        elif (receiver := frame.hello.receiver) != self.local.id:
             why = incarnations.wrong_node(receiver, self.local.id)
             handshake.refusal = incarnations.ClaimRefusal(why, is_final=False)
         elif frame.hello.node == self.local.id:
@@ -475,13 +470,18 @@ class InboundLinks:
         """Return the times on which this node has seen a majority of the clocks agree."""
         return self.local.node.skews.agreed_times(self.clock.now_us())
 
+    def _refuse_outdated(self, hello: peer_pb2.Hello) -> incarnations.ClaimRefusal:
+        refusal = self.local.versions.refuse(hello.node, hello)
+        if (
+            refusal.is_final
+        ):  # Any other peer keeps retrying, and the outgoing link reports it once.
+            log.error("peer_refused peer=%s why=%s", hello.node, refusal.why)
+        return refusal
+
     def _check(
         self, member: Member | None, frame: peer_pb2.PeerFrame
     ) -> incarnations.ClaimRefusal | None:
         """Return the rejection of a hello whose sender does not fit the topology, or None."""
-        if why := self.local.versions.outdated(frame.hello):
-            log.error("peer_refused peer=%s why=%s", frame.hello.node, why)
-            return incarnations.ClaimRefusal(why, is_final=True)
         if member is None:
             return incarnations.ClaimRefusal(
                 f"{frame.hello.node!r} is not a member", is_final=False

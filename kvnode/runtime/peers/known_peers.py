@@ -32,7 +32,7 @@ from kvproto import peer_pb2
 _NUMBER = struct.Struct("<Q")
 _PEER_START = b"peer-start/"
 _ORIGINS = b"peer-origins/"
-"""The prefix in Family.META of each peer's `Incarnation.origins`, which 0.6.0 does not read."""
+"""The prefix in Family.META of each peer's `Incarnation.origins`."""
 _IN_MEMORY = b"peers-in-memory"
 """The key in Family.META of the peers' newest incarnations that run in memory."""
 
@@ -59,6 +59,9 @@ class KnownPeers:
         levels, in_memory = self._engine.multi_get(Family.META, [LEVELS, _IN_MEMORY])
         self._peers = known_peers(self._engine)
         self.confirm_journal()
+        for member in self._node.replica.topology.members:
+            if member.id in self._peers:
+                self._node.proposer.on_remembered(member.number)
         if isinstance(levels, bytes):  # Unreadable levels are announced again in the handshakes.
             self._load_levels(levels)
         if isinstance(in_memory, bytes):
@@ -72,13 +75,6 @@ class KnownPeers:
     def earlier(self, peer: str) -> tuple[int, ...]:
         """Return the incarnations that are known to have preceded a peer's newest one."""
         return self._earlier.get(peer, ())
-
-    def owner_of(self, incarnation: int) -> str | None:
-        """Return the id of the peer that has or had an incarnation, or None."""
-        for peer, known in self._peers.items():
-            if incarnation in (known.incarnation, *self.earlier(peer)):
-                return peer
-        return None
 
     def record(self, hello: peer_pb2.Hello) -> WriteBatch:
         """Record the sender of an accepted hello, and return the changes to store."""
@@ -116,7 +112,7 @@ class KnownPeers:
         self._levels = decode_levels(data)
         for member in self._node.replica.topology.members:
             if level := self._levels.get(self.newest(member.id).incarnation):
-                self._node.peer_levels.remember(member.number, level)
+                self._node.peer_levels.record(member.number, level)
 
     def _set_in_memory(self, incarnations: frozenset[int]) -> None:
         self._in_memory = incarnations

@@ -39,7 +39,6 @@ from kvnode.core.messages.events import (
     ReplicaWriteReply,
 )
 from kvnode.core.ring.ballots import Ballot
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.topology import Member
 from kvnode.core.settings import Limits
@@ -52,7 +51,7 @@ from kvnode.runtime.peers.latches import OutgoingLatches
 from kvnode.runtime.peers.local_member import LocalMember
 from kvnode.runtime.peers.publications import PublicationQueue
 from kvnode.runtime.peers.settling_codec import payload as settling
-from kvnode.runtime.peers.version_gate import level_of
+from kvnode.runtime.peers.version_gate import is_supported
 from kvnode.runtime.pump import Pump
 from kvproto import peer_pb2
 
@@ -263,12 +262,7 @@ class Peer:
         self.bulk = Link(self, BULK)
         self.in_flight = InFlight()
         self.publications = PublicationQueue(pump.clock, self.bulk.request_frame)
-        self.knows_publications = False
-        """Whether the release in the peer's latest handshake delivers published messages."""
         self.calls = OutgoingCalls(pump.clock, self.bulk.request_frame)
-        self.knows_calls = False
-        """Whether that release serves calls."""
-        self._is_old = False
         self.latches = OutgoingLatches(pump.clock, self.link.request_frame)
         self._report = report
         self._detector = detector
@@ -325,10 +319,9 @@ class Peer:
     def is_needed(self) -> bool:
         """Whether the peer needs heartbeats although it has no request to answer.
 
-        A peer drops the latches of a silent node. A release before 0.5.0 also takes silence to mean
-        that a process has ended, and cannot ask for a heartbeat.
+        A peer drops the latches of a silent node.
         """
-        return self._is_old or self.calls.are_pending or self.pump.latches.involves(self.number)
+        return self.calls.are_pending or self.pump.latches.involves(self.number)
 
     def redial(self) -> None:
         """Reconnect any lost stream soon, because the peer is probably reachable again."""
@@ -353,8 +346,10 @@ class Peer:
         Raises:
             BadFrame: The peer rejected this node, or this node rejects the peer.
         """
-        # Nothing in the response of another node, or of a copy, may take effect.
-        if frame.hello.node != self.id and (frame.hello.node or not frame.hello.refused):
+        # Nothing in the response of an outdated release, another node or a copy may take effect.
+        if frame.hello.node in (self.id, "") and not is_supported(frame.hello):
+            self._complain(self.local.versions.refuse(self.id, frame.hello).why)
+        if frame.hello.node != self.id:
             self._complain(wrong_node(self.id, frame.hello.node), logging.WARNING)
         if why := judge(self.id, self.local.peers.newest(self.id), frame.hello):
             # The rejected process learns the reason when it connects to this node.
@@ -369,17 +364,10 @@ class Peer:
         self._rejected_since_us = None
         if self.local.installer.is_outside:
             self._complain(self.local.installer.why_isolated, logging.WARNING)
-        if too_old := self.local.versions.outdated(frame.hello):
-            self._complain(too_old)
         self._logged_refusals.clear()
         self.local.handshaker.on_hello(frame.hello)
         self.local.handshaker.on_linked(frame)
         self.incarnation = frame.hello.incarnation
-        self.knows_publications = level_of(frame.hello) >= FeatureLevel.PUBLICATIONS
-        self.knows_calls = level_of(frame.hello) >= FeatureLevel.TYPED_KEYS
-        self._is_old = level_of(frame.hello) < FeatureLevel.QUIET_PEERS
-        if not self.knows_publications:
-            self.publications.clear(is_stream_lost=False)
         self.clock.forget()
         self._note_clock(theirs_ms := frame.hello.wall_ms, frame.hello.agreed_ms)
         if theirs_ms:  # Writes with a TTL can arrive before the first heartbeat's echo.

@@ -32,7 +32,6 @@ from kvnode.core.messages.events import (
     PeerUp,
 )
 from kvnode.core.requests.quorum.coordinator import Coordinator
-from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.ring.partners import constantly_watched, peers_after
 from kvnode.core.ring.topology import Member, NodeId, Topology
 from kvnode.core.settings import Limits
@@ -141,8 +140,6 @@ class Links:
                 self._drop(number, "it is in another region")
             if number not in self.peers:
                 self._add(member, address)
-            elif why := self._local.versions.outdated_since_handshake(number):
-                self.peers[number].end(why)
             self.peers[number].listed_address = address
         self._relocator.start()  # A node follows its first topology once it is listening.
         constant = constantly_watched(topology, own := self._local.number)
@@ -172,19 +169,16 @@ class Links:
             peer.send(messages)
 
     def publication_queues(self) -> list[PublicationQueue]:
-        """Return the queues of the linked peers whose release delivers published messages."""
-        peers = self.peers.values()
-        return [
-            peer.publications for peer in peers if peer.knows_publications and peer.link.is_open
-        ]
+        """Return the queues for published messages of the linked peers."""
+        return [peer.publications for peer in self.peers.values() if peer.link.is_open]
 
     def calls_to(self, node: NodeNumber) -> OutgoingCalls | None:
-        """Return the calls to a peer, if it is linked and its release serves them."""
+        """Return the calls to a peer, if it is linked."""
         peer = self.peers.get(node)
-        is_ready = peer is not None and peer.knows_calls and peer.link.is_open and peer.bulk.is_open
+        is_ready = peer is not None and peer.link.is_open and peer.bulk.is_open
         return peer.calls if peer is not None and is_ready else None
 
-    def forwarding_targets(self, levels: PeerLevels) -> list[Target]:
+    def forwarding_targets(self) -> list[Target]:
         """Return the peers in this node's region that can serve its clients' calls.
 
         Suspicion is often brief, so suspects are the last resort. This asks the detector, because
@@ -196,7 +190,6 @@ class Links:
             if self.detector.state(node) is not PeerState.DOWN
             and not peer.is_remote
             and node not in self._local.node.skews.wrong
-            and levels.supports(node, FeatureLevel.FORWARDED_CALLS)
         ]
         healthy = [peer for peer in able if self.detector.state(peer.number) is PeerState.UP]
         return [Target(peer.id, peer.address) for peer in healthy or able]

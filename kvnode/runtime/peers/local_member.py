@@ -9,6 +9,7 @@ from functools import partial
 from kvnode.core.node import Node
 from kvnode.core.ring.topology import Topology
 from kvnode.runtime.clock import machine_ms as this_machine_ms
+from kvnode.runtime.clock import now_us as this_now_us
 from kvnode.runtime.clock import wall_ms as this_wall_ms
 from kvnode.runtime.peers.frame_headers import FrameHeaders
 from kvnode.runtime.peers.handshakes import Handshaker
@@ -39,6 +40,7 @@ class LocalMember:
         on_topology: Called after a newer topology has been installed.
         wall_ms: The corrected wall clock.
         machine_ms: The machine's wall clock, which is reported to peers.
+        now_us: The monotonic clock.
         later: Schedules a callback after a number of seconds.
     """
 
@@ -54,6 +56,7 @@ class LocalMember:
         on_topology: Callable[[], None],
         wall_ms: Callable[[], int] = this_wall_ms,
         machine_ms: Callable[[], int] = this_machine_ms,
+        now_us: Callable[[], int] = this_now_us,
         later: Later = on_loop,
     ) -> None:
         self.node, self.identity, self.peers = node, identity, peers
@@ -70,14 +73,13 @@ class LocalMember:
             on_installed=on_topology,
             later=self._later,
         )
-        self.versions = VersionGate(node)
+        self.versions = VersionGate(node, fail=pump.fail, now_us=now_us)
         self.headers = FrameHeaders(node, identity, peers.progress, self.installer, wall_ms)
         self.handshaker = Handshaker(
             node,
             identity,
             peers,
             self.installer,
-            versions=self.versions,
             writer=self._writer,
             fail=pump.fail,
             machine_ms=machine_ms,

@@ -43,8 +43,6 @@ from kvnode.runtime.settings.toml import ServeError
 from kvnode.runtime.topology_codec import decode_topology, encode_topology
 from kvnode.storage.port import Engine, Position, StorageFull, StorageStalled
 from kvproto import kv_pb2
-from kvproto.formats.reasons import Reason
-from kvproto.formats.released_texts import Carrier, encode_message
 
 log = logging.getLogger(__name__)
 
@@ -130,11 +128,11 @@ class TopologyInstaller:
         if self.membership is not None:
             return self.membership.why_isolated
         if self.is_removed:
-            text = (
+            # The test kit of 0.8.0 recognizes this failure by the words "was removed".
+            return (
                 f"{self._id} was removed from the cluster in or before topology version (epoch) "
                 f"{self.topology.epoch}"
             )
-            return encode_message(Carrier.STDERR, text, Reason.NODE_REMOVED)
         if self._number in self._replica.topology.expelled:
             return (
                 f"{self._id} was expelled after a long absence, and has discarded its data: it "

@@ -18,6 +18,7 @@ from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.versions.dvvset import Context, Dot, Record
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import encode, make_version
+from kvnode.runtime.peers.handshakes import new_hello
 from kvproto import kv_pb2, peer_pb2
 from tests.support import seeds
 from tests.support.clients.wire import Refusal, Stream, call
@@ -74,7 +75,7 @@ def hello(
     topology: kv_pb2.Topology, *, incarnation: int = 7, **fields: object
 ) -> peer_pb2.PeerFrame:
     """Return the first frame of n3."""
-    greeting = peer_pb2.Hello(node=_ME, incarnation=incarnation, start_number=1)
+    greeting = new_hello(node=_ME, receiver=_NODE, incarnation=incarnation, start_number=1)
     return frame(topology, hello=greeting, **fields)
 
 
@@ -112,7 +113,7 @@ def test_peer_that_is_not_a_member_is_denied(
     channel: grpc.Channel, topology: kv_pb2.Topology
 ) -> None:
     with Stream(channel, "Peer/Link") as stream:
-        stream.send(frame(topology, hello=peer_pb2.Hello(node="n4", incarnation=1)))
+        stream.send(frame(topology, hello=new_hello(node="n4", receiver=_NODE, incarnation=1)))
         check_refused(stream.end(), StatusCode.PERMISSION_DENIED, "'n4' is not a member")
 
 

@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from kvnode.runtime.peers.handshakes import new_hello
 from kvproto import kv_pb2, peer_pb2
 from tests.support.clients import wire
 from tests.support.clients.wire import Refusal, Stream, call
@@ -301,7 +302,7 @@ def moved(nodes: Nodes, name: str, address: str) -> kv_pb2.Topology:
 
 def introduce(nodes: Nodes, name: str, newer: kv_pb2.Topology) -> None:
     """Send a newer topology to a node, acting as its peer n3."""
-    hello = peer_pb2.Hello(node="n3", incarnation=1, start_number=0)
+    hello = new_hello(node="n3", receiver=name, incarnation=1, start_number=0)
     frame = peer_pb2.PeerFrame(
         format=1, cluster=newer.cluster_id, epoch=newer.epoch, hello=hello, topology=newer
     )

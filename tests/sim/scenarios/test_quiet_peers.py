@@ -10,7 +10,6 @@ from kvnode.core.jobs.reaping.reaped_expiry import ReapedExpiry
 from kvnode.core.jobs.reaping.reaper import Reaper
 from kvnode.core.jobs.rebalance.rebalancer import DiskUsage
 from kvnode.core.membership.liveness.peer import PeerState
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.partners import constantly_watched, partners_of
 from tests.sim.checks.checker import OK
 from tests.sim.scenarios.clusters import KEY, MS, NAME, SLOPPY, S, peer_states
@@ -141,14 +140,6 @@ def test_latch_at_a_quiet_peer_outlasts_the_silence_timeout(seed):
     assert hold.is_granted
     assert len(hold.parts) == 2
     assert [change for change in cluster.changes if change[0] > since_us] == []
-
-
-def test_peers_of_an_earlier_release_all_get_regular_heartbeats(seed, monkeypatch):
-    monkeypatch.setattr("kvnode.runtime.peers.link.level_of", lambda _: FeatureLevel.V0_4)
-    cluster = idle_cluster(seed)
-    cluster.run(2 * S)
-    for accepted in cluster.hosts[1].transport.accepted.values():
-        assert cluster.now_us - accepted.links[0].received_us < 300 * MS
 
 
 def test_node_watches_few_of_its_partners_in_other_regions(monkeypatch):

@@ -256,6 +256,7 @@ class Host:
             on_topology=self._on_followed,
             wall_ms=lambda: self.corrected_ms,
             machine_ms=lambda: self.wall_ms,
+            now_us=lambda: world.now_us,
             later=lambda delay_s, act: self.later(int(1e6 * delay_s), act),
         )
         self._trace("start", self.incarnation.replica.actor)

@@ -280,6 +280,7 @@ class Cluster:
                 self._links.add(frozenset((number, peer)))
                 for here, there in ((number, peer), (peer, number)):
                     self[here].node.peer_levels.record(there, CURRENT_LEVEL)
+                    self[here].node.proposer.on_handshake(there)
                     self.turn(here, PeerClock(there, self.wall_ms, self.now), PeerUp(there))
 
     def disconnect(self, number: int, *peers: int) -> None:

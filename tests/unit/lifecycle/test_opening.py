@@ -15,6 +15,7 @@ from kvnode.core.ring.topology import FIRST_EPOCH, Consistency, Keyspace
 from kvnode.lifecycle.cluster_key import create, load
 from kvnode.lifecycle.opening import OpenedStore, open_node
 from kvnode.lifecycle.startup import _known_topology
+from kvnode.runtime.peers.handshakes import new_hello
 from kvnode.runtime.peers.local_member import LocalMember
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.toml import ServeError
@@ -158,7 +159,7 @@ def test_node_without_data_or_peers_accepts_an_edited_cluster_toml(tmp_path: Pat
 def test_node_that_has_met_peers_rejects_an_edit_of_ownership(tmp_path: Path) -> None:
     """Otherwise the nodes with data and those without would disagree on ownership."""
     opened = found(open_in(tmp_path))
-    member_of(opened).handshaker.on_hello(peer_pb2.Hello(node="n2", incarnation=9, start_number=1))
+    member_of(opened).handshaker.on_hello(new_hello(node="n2", incarnation=9, start_number=1))
     opened.engine.close()
     with pytest.raises(ServeError, match="the position of node n4 in the list is 1, and was 4"):
         open_in(tmp_path, replace(BORN, nodes=BORN.nodes[::-1]))

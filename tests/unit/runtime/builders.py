@@ -179,10 +179,7 @@ class Site(Driven):
         self.limits = Limits(**limits)
         self.validator = validator(self.node.topology, now=now_us(), **limits)
         self.validator.now_us = now_us
-        self.local = start_member(
-            self.node, self.engine, ACTOR, pump=self.pump, on_topology=self._on_topology
-        )
-        self.broadcasts_topology = False
+        self.local = start_member(self.node, self.engine, ACTOR, pump=self.pump)
         self.codec = PeerCodec(self.validator, now_us)
         service = ClientService if "client_beat_ms" in limits else _QuietService
         self.clients = service(self.node, self.validator, self.pump, self.limits)
@@ -190,10 +187,6 @@ class Site(Driven):
         self.peer_service = PeerService(self.peers, self.pump)
         self.post.services = (self.clients, self.peers)
         self._create_server()
-
-    def _on_topology(self) -> None:
-        if self.broadcasts_topology:
-            self.peers.broadcast_topology()
 
     def _create_server(self) -> None:
         self.port = free_base(1)

@@ -10,8 +10,10 @@ Invariants:
 - At most one topology is decided for each epoch.
 - A proposal is applied at most once, however often it is retried with the same id.
 - Every proposal gets exactly one outcome, at its deadline at the latest.
-- Nothing is proposed while a member may run release 0.1.0, which would drop unknown fields.
-- Likewise, a keyspace setting of 0.4.0 is first used only when every member has announced 0.4.0.
+- The first change is proposed only once every voter is known to have run, so a voter whose store is
+  empty after that change has lost its data (kvnode.runtime.peers.topology_installer).
+- Just after its start, a member votes only once it has exchanged hellos with every voter, because
+  any of them may know that its store is a restored copy, which has forgotten promises.
 
 See Lamport, "Paxos Made Simple" (2001).
 """
@@ -19,7 +21,7 @@ See Lamport, "Paxos Made Simple" (2001).
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from kvnode.core.base.batch import WriteBatch
 from kvnode.core.base.timer_wheel import earliest
@@ -40,18 +42,14 @@ from kvnode.core.ring.ballots import NO_ROUND, Ballot, BallotKind, Round
 from kvnode.core.ring.changes import (
     FLUSH_ID_PREFIX,
     Change,
-    EnableConditionalWrites,
     InvalidChange,
     NameVoter,
     UnknownName,
     changed,
     lists_changes_after,
 )
-from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.membership import (
-    Expel,
-    Regroup,
     absence_advice,
     can_decide,
     check_recovery,
@@ -60,9 +58,7 @@ from kvnode.core.ring.membership import (
 from kvnode.core.ring.topology import Member, Topology
 
 _AGAIN_US = 500_000
-"""Microseconds between checks whether a waiting proposal can start. A proposal waits until all
-members are known to run a release that supports Paxos voting.
-"""
+"""Microseconds between checks whether a waiting proposal can start."""
 _YIELD_US = 20_000
 """The base backoff in microseconds after another proposer has preempted a round. The backoff grows
 with each preemption.
@@ -106,13 +102,14 @@ class Proposer:
         "_backoff",
         "_decided",
         "_encode",
+        "_greeted",
+        "_have_run",
         "_met",
         "_naming_at",
         "_near",
         "_now",
         "_number",
         "_overtaken",
-        "_peer_levels",
         "_proposals",
         "_round",
         "_store_ids",
@@ -127,7 +124,6 @@ class Proposer:
         number: NodeNumber,
         actor: int,
         topology: Topology,
-        peer_levels: PeerLevels,
         *,
         voter: Acceptor | None = None,
         encode: Callable[[Topology], bytes] = lambda _: b"",
@@ -139,7 +135,6 @@ class Proposer:
             number: This member's number.
             actor: The incarnation of this process, which makes its rounds unique.
             topology: The current topology.
-            peer_levels: The feature levels that the members have announced.
             voter: The acceptor, loaded from the store.
             encode: Converts a topology to its wire form.
             decode: Converts the wire form to a topology.
@@ -160,11 +155,14 @@ class Proposer:
         self._again_at = Instant(0)
         self._backoff = ProposerBackoff()
         self._decided: bytes | None = None
-        self._peer_levels = peer_levels
         self._near: dict[NodeNumber, None] = {}
         """The reachable members."""
         self._met = {number}
-        """The members with which this process has completed a handshake."""
+        """The members that have been reachable since this process started."""
+        self._greeted = {number}
+        """The members with which this process has exchanged hellos, in either direction."""
+        self._have_run = {number}
+        """The members that have exchanged hellos with any process on this store."""
         self._store_ids: dict[NodeNumber, int] = {}
         """The store id (data directory identity) that each member last reported."""
         self._unproven: dict[int, Collection[int]] = {}
@@ -192,32 +190,15 @@ class Proposer:
             self.submit(Proposal(b"", (), ends_at, lambda _: None, epoch, following))
 
     def check(self, changes: Sequence[Change]) -> None:
-        """Check that a recovery from a lost majority or a regrouping is allowed, if these changes
-        request one.
+        """Check that a recovery from a lost majority is allowed, if these changes request one.
 
         Raises:
             InvalidChange: It is not allowed in the current state.
         """
-        self._check_regrouping(changes)
         changes = with_recovery(changes, self._topology, self._known_store_ids)
         if is_recovery(changes):
             check_names(changes, self._topology, self._number, self._near)
             check_recovery(self._topology, lost_in(changes), self._known_store_ids, self._away())
-
-    @property
-    def may_split(self) -> bool:
-        """Whether a cluster that outgrows one group may split, because no member is too old."""
-        return not self._peer_levels.lacking(FeatureLevel.GROUPS, self._topology.members)
-
-    def _check_regrouping(self, changes: Sequence[Change]) -> None:
-        """Raise InvalidChange for a regrouping that an older member's next change would undo."""
-        if any(isinstance(change, Regroup) for change in changes) and (
-            older := self._peer_levels.unconfirmed(FeatureLevel.GROUPS, self._topology.members)
-        ):
-            raise InvalidChange(
-                "regrouping needs version 0.5.0 or later on every node: upgrade or start "
-                + ", ".join(older)
-            )
 
     def take_decided(self) -> bytes | None:
         """Return the encoded topology that was decided since the last call, if any."""
@@ -275,6 +256,21 @@ class Proposer:
             member.number in self._met for member in self._topology.members
         )
 
+    def _awaits_rollback_reports(self) -> bool:
+        """Return whether this process must not vote yet, because it has only just started and a
+        voter's hello may still reveal that its store is outdated.
+        """
+        return self.voter.is_meeting and any(x.number not in self._greeted for x in self._voters)
+
+    def on_handshake(self, node: NodeNumber) -> None:
+        """Record that a member's hello has been accepted, and compared with this node's store."""
+        self._greeted.add(node)
+        self._have_run.add(node)
+
+    def on_remembered(self, node: NodeNumber) -> None:
+        """Record that an earlier process on this store has accepted a member's hello."""
+        self._have_run.add(node)
+
     def on_up(self, node: NodeNumber) -> None:
         """Record that a member is reachable."""
         self._near[node] = None
@@ -314,8 +310,8 @@ class Proposer:
             if ballot.recovers:
                 self._on_recovery(sender, ballot, batch, out)
             elif ballot.kind in _REQUESTS:
-                if self.voter.is_meeting and self._unconfirmed(self._voters):
-                    continue  # Do not vote yet so soon after startup. The proposer will retry.
+                if self._awaits_rollback_reports():
+                    continue  # The proposer will retry.
                 answer = self.voter.on_ballot(ballot, self._topology, self._number, batch)
                 if answer is not None:
                     out.send(sender, answer, durable=True)
@@ -418,26 +414,11 @@ class Proposer:
         may be cut off and have an outdated topology.
         """
         try:
-            wanted = self._wanted(proposal)
+            self._wanted(proposal)
         except UnknownName as exc:
             return ProposalOutcome(ProposalResult.UNKNOWN, why=str(exc))
         except InvalidChange as exc:
             return ProposalOutcome(ProposalResult.IMPOSSIBLE, why=str(exc), reason=exc.reason)
-        return None if proposal.is_proposed else self._unsupported(wanted)
-
-    def _unsupported(self, wanted: Topology) -> ProposalOutcome | None:
-        """Return a refusal if a member's release may drop a setting that `wanted` introduces.
-
-        Once the setting is in use, the handshake turns such members away.
-        """
-        if self._topology.v0_4_setting or not wanted.v0_4_setting:
-            return None
-        if older := self._peer_levels.unconfirmed(FeatureLevel.V0_4, self._topology.members):
-            return ProposalOutcome(
-                ProposalResult.UNAVAILABLE,
-                why=f"{wanted.v0_4_setting} needs version 0.4.0 or later on every node: "
-                f"upgrade or start {', '.join(older)}",
-            )
         return None
 
     def _wanted(self, proposal: Proposal) -> Topology:
@@ -447,13 +428,10 @@ class Proposer:
             InvalidChange: The changes cannot be applied to the current topology.
         """
         # Once a voter may have accepted the proposal, the members' reports must not refuse it.
-        if not proposal.is_proposed:
-            self._check_regrouping(proposal.changes)
         return proposal.following or changed(
             self._topology,
             proposal.changes,
             proposal.id,
-            may_split=self.may_split,
             unproven=None if proposal.is_proposed else self._unproven,
         )
 
@@ -551,32 +529,22 @@ class Proposer:
         return [each.id for each in others if each.number not in self._near]
 
     def _obstacle_to(self, proposal: Proposal) -> str:
-        if any(isinstance(change, EnableConditionalWrites | Expel) for change in proposal.changes):
-            return ""  # The author of such a proposal has checked the release of every member.
-        return self._obstacle({*proposal.lost, *in_lost_regions(proposal.changes, self._topology)})
+        return self.obstacle({*proposal.lost, *in_lost_regions(proposal.changes, self._topology)})
 
-    def _obstacle(self, lost: Collection[str] = ()) -> str:
-        """Return an error message if a voter may run a release that does not support topology
-        changes.
+    def obstacle(self, lost: Collection[str] = ()) -> str:
+        """Return why the cluster's first change must wait for some voters, or "".
 
-        Returns "" otherwise. Members in `lost` are ignored, because the change removes them.
+        Members in `lost` are ignored, because the change removes them.
         """
         if self._topology.made:
-            # A change has been made before, which proves that all members support changes.
             return ""
-        needed = (member for member in self._voters if member.id not in lost)
-        unable = self._peer_levels.unconfirmed(FeatureLevel.TOPOLOGY_CHANGES, needed)
-        if not unable:
+        absent = [x.id for x in self._voters if x.number not in self._have_run and x.id not in lost]
+        if not absent:
             return ""
         return (
-            f"{', '.join(unable)} may run an older version that does not support changes: "
-            "every node must have been up once before the first change"
+            "every node must have been up once before the cluster's first change, and this node "
+            f"has never been connected to {', '.join(absent)}"
         )
-
-    def _unconfirmed(self, members: Iterable[Member]) -> list[str]:
-        """Return the ids of the members that have not announced support for topology changes."""
-        feature = FeatureLevel.TOPOLOGY_CHANGES
-        return self._peer_levels.lacking(feature, members, unknown=FeatureLevel.V0_1)
 
     # ---- regaining the right to vote after a store id has changed --------------------------
 
@@ -591,7 +559,7 @@ class Proposer:
         self._naming_at = None if is_named else Instant(self._now + _AGAIN_US)
 
     def _name_voter(self) -> None:
-        if self._obstacle():
+        if self.obstacle():
             self._naming_at = Instant(self._now + _AGAIN_US)
             return
         self._naming_at = ends_at = Instant(self._now + _NAMING_US)

@@ -23,7 +23,6 @@ from kvnode.core.requests.latches.quorums import LatchQuorum, choose_quorum
 from kvnode.core.requests.latches.table import LatchRequest, LatchTable, Modes
 from kvnode.core.requests.quorum.own_copy import OwnCopy
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
-from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.ring.topology import Topology
 from kvproto.formats.token import TOKEN_BITS
 
@@ -93,18 +92,15 @@ class Latches:
     Args:
         number: This node.
         topology: Returns the current topology.
-        levels: The peers' feature levels. Latches stay on this node until all peers know them.
         own_copy: Compares the peers' leaves with this node's.
     """
 
-    def __init__(
-        self, number: int, topology: Callable[[], Topology], levels: PeerLevels, own_copy: OwnCopy
-    ) -> None:
+    def __init__(self, number: int, topology: Callable[[], Topology], own_copy: OwnCopy) -> None:
         self.table, self.own_copy = LatchTable(), own_copy
         self.holds: dict[Hold, None] = {}
         self.without_majority = 0
         """The number of holds that were granted by fewer than a majority of some key's replicas."""
-        self._number, self._current_topology, self._levels = number, topology, levels
+        self._number, self._current_topology = number, topology
         self._grantors: dict[int, Grantor] = {number: self.table}
         self._suspects: set[int] = set()
         self._slow_peers: frozenset[int] = frozenset()
@@ -204,7 +200,6 @@ class Latches:
         """Choose the replicas of all holds again, because the topology or a peer has changed."""
         self._topology = topology = self._current_topology()
         self._shift = TOKEN_BITS - topology.partition_bits
-        self._is_supported = not self._levels.lacking(FeatureLevel.LATCHES, topology.members)
         self._quorums.clear()
         self.own_copy.invalidate_all()  # A running command may have lost a latch.
         for hold in self.holds:  # This comes first, because changing one hold can advance another.
@@ -333,7 +328,7 @@ class Latches:
         # A transaction can create a keyspace by SELECT, which copies the settings of the default.
         topology = self._topology
         keyspace = topology.keyspace(name) or topology.keyspace(DEFAULT_KEYSPACE)
-        if keyspace is None or not self._is_supported:
+        if keyspace is None:
             return LatchQuorum((self._number,))
         if not (keyspace.isolate_commands or hold.needs_isolation):
             return LatchQuorum((self._number,))
@@ -352,7 +347,7 @@ class Latches:
         """Return the healthy replicas of all regions, or without isolation all healthy nodes."""
         topology, keyspace = self._topology, self._topology.keyspace(name)
         nodes = [node for node in self._grantors if node not in self._suspects]
-        if keyspace is None or not self._is_supported:
+        if keyspace is None:
             return LatchQuorum((self._number,))
         if keyspace.isolate_commands:
             holders = topology.holders(partition, keyspace.copies)

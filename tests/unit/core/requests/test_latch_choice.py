@@ -2,18 +2,12 @@
 
 from kvnode.core.requests.latches.requester import Latches
 from kvnode.core.requests.latches.table import EXCLUSIVE, LatchTable
-from kvnode.core.ring.features import FeatureLevel
 from tests.support.core.cluster import Cluster
-
-
-class AllUpgraded:
-    def lacking(self, level: FeatureLevel, members):
-        return []
 
 
 def test_slow_peer_gets_no_latch_unless_a_majority_needs_it():
     node = Cluster(3, jobs=())[1].node
-    latches = Latches(1, lambda: node.topology, AllUpgraded(), node.latches.own_copy)
+    latches = Latches(1, lambda: node.topology, node.latches.own_copy)
     for peer in (2, 3):
         latches.on_peer_reachable(peer, LatchTable(), is_suspect=False)
 

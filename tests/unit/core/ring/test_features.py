@@ -1,28 +1,21 @@
-"""Which members support a feature, according to the levels that they have announced."""
+"""The peers' feature levels."""
 
 from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from tests.unit.core.builders import topology
 
-MEMBERS = topology().members[:3]
+MEMBERS = topology(3).members
 
 
-def test_members_below_the_level_of_a_feature_lack_it() -> None:
+def test_peer_lacks_a_new_feature_until_it_announces_the_level():
     levels = PeerLevels(1)
-    levels.record(2, FeatureLevel.V0_1)
-    levels.record(3, FeatureLevel.V0_2)
-    assert levels.lacking(FeatureLevel.COUNTERS, MEMBERS) == ["n2"]
-    assert levels.lacking(FeatureLevel.ENCRYPTED_CURSORS, MEMBERS) == ["n2", "n3"]
-    assert [levels.supports(node, FeatureLevel.COUNTERS) for node in (2, 3)] == [False, True]
+    assert levels.lacking(FeatureLevel.V0_8, MEMBERS) == []
+    assert levels.lacking(FeatureLevel.V0_9, MEMBERS) == ["n2", "n3"]
+    levels.record(2, FeatureLevel.V0_9)
+    assert levels.lacking(FeatureLevel.V0_9, MEMBERS) == ["n3"]
 
 
-def test_caller_chooses_the_level_of_peers_that_have_announced_none() -> None:
-    levels, feature = PeerLevels(1), FeatureLevel.TOPOLOGY_CHANGES
-    assert levels.lacking(feature, MEMBERS) == []
-    assert levels.lacking(feature, MEMBERS, unknown=FeatureLevel.V0_1) == ["n2", "n3"]
-
-
-def test_downgraded_peer_loses_its_features() -> None:
+def test_downgrade_lowers_the_level():
     levels = PeerLevels(1)
-    levels.record(2, FeatureLevel.V0_3)
-    levels.record(2, FeatureLevel.V0_1)
-    assert not levels.supports(2, FeatureLevel.COUNTERS)
+    levels.record(2, FeatureLevel.V0_9)
+    levels.record(2, FeatureLevel.V0_8)
+    assert not levels.supports(2, FeatureLevel.V0_9)

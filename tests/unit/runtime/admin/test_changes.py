@@ -14,7 +14,6 @@ from kvnode.core.membership.paxos.proposer import Proposer
 from kvnode.core.messages.events import Outbox
 from kvnode.core.node import Node
 from kvnode.core.ring.changes import AlterKeyspace, CreateKeyspace, DropKeyspace
-from kvnode.core.ring.features import PeerLevels
 from kvnode.core.ring.membership import RemoveNode, SetNode, SteerTransfers, TransferAction
 from kvnode.core.ring.topology import Durability, Resolve
 from kvnode.runtime.admin.changes import ChangeCalls
@@ -31,7 +30,7 @@ class Members(Proposer):
     """A fake proposer that decides every proposal immediately with a given outcome."""
 
     def __init__(self, outcome: ProposalOutcome) -> None:
-        super().__init__(1, 1, topology(), PeerLevels(1))
+        super().__init__(1, 1, topology())
         self.outcome = outcome
         self.wishes: list[Proposal] = []
 

@@ -7,6 +7,7 @@ from typing import Any
 from kvnode.core.messages.events import Instant, PeerMessage
 from kvnode.core.ring.topology import Topology
 from kvnode.runtime.peers.codec import PeerCodec, parse_frame
+from kvnode.runtime.peers.handshakes import new_hello
 from kvnode.runtime.peers.local_member import LocalMember
 from kvproto import peer_pb2
 from tests.support.fakes.faulty_engine import FaultyEngine
@@ -55,9 +56,9 @@ def hello(
     **reported: Any,
 ) -> Any:
     first = frame(epoch)
-    reported = {"votes": True, **reported}
+    reported = {"receiver": "n1", **reported}
     first.hello.CopyFrom(
-        peer_pb2.Hello(node=node, incarnation=incarnation, start_number=start, **reported)
+        new_hello(node=node, incarnation=incarnation, start_number=start, **reported)
     )
     return first
 

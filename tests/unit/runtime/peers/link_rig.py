@@ -17,12 +17,12 @@ from kvnode.core.messages.events import (
     ReplicaWrite,
     WriteKind,
 )
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.topology import Member, NodeId, Topology
 from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded
 from kvnode.runtime.grpc_wire import Stream, StreamMethod, handlers, server_options
 from kvnode.runtime.peers.codec import PeerCodec, parse_frame
+from kvnode.runtime.peers.handshakes import new_hello
 from kvnode.runtime.peers.link import Peer
 from kvnode.runtime.peers.links import Links
 from kvnode.runtime.peers.transport import StreamTransport
@@ -53,8 +53,8 @@ class OtherNode:
 
     def __init__(self, port: int, cluster: Topology) -> None:
         self.header = Header(cluster.cluster_id, cluster.epoch, 0)
-        self.hello = peer_pb2.Hello(
-            node="n2", incarnation=PEER_INCARNATION, start_number=1, wall_ms=wall_ms(), votes=True
+        self.hello = new_hello(
+            node="n2", incarnation=PEER_INCARNATION, start_number=1, wall_ms=wall_ms()
         )
         self.heard: asyncio.Queue[tuple[str, peer_pb2.PeerFrame]] = asyncio.Queue()
         self.greeted: asyncio.Queue[peer_pb2.PeerFrame] = asyncio.Queue()
@@ -152,8 +152,6 @@ class Rig:
             on_topology=self._on_topology,
         )
         self.other = OtherNode(self.port, self.cluster)
-        if is_remote:
-            self.other.hello.feature_level = FeatureLevel.REGIONS
         self.replies: list[PeerMessage] = []
         self.tasks = asyncio.TaskGroup()
 

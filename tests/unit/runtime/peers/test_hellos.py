@@ -16,9 +16,9 @@ from kvnode.core.messages.events import (
 from kvnode.core.settings import Limits
 from kvnode.runtime.grpc_wire import Stream
 from kvnode.runtime.peers import link, transport
+from kvnode.runtime.peers.handshakes import new_hello
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.runtime.topology_codec import encode_topology
-from kvproto import peer_pb2
 from kvproto.transport.status import Code, StreamEnded
 from tests.support.headers import new_frame
 from tests.support.processes.nodes import free_base
@@ -72,15 +72,13 @@ def test_rejection_is_an_error_only_if_it_lasts_and_the_link_keeps_retrying(
 
     async def test() -> None:
         async with Rig() as rig:
-            rig.other.hello = peer_pb2.Hello(node="n2", refused=True, reason="n1 is alive")
+            rig.other.hello = new_hello(node="n2", refused=True, reason="n1 is alive")
             for _ in range(4):
                 await rig.other.dialled.get()
             assert not rig.peer.is_up
             known = rig.other.header.epoch
             assert rig.peer.epoch == known, "who was removed while it was down ends once most know"
-            rig.other.hello = peer_pb2.Hello(
-                node="n2", incarnation=PEER_INCARNATION, start_number=1, votes=True
-            )
+            rig.other.hello = new_hello(node="n2", incarnation=PEER_INCARNATION, start_number=1)
             await rig.events.next(PeerUp)
 
     with caplog.at_level(logging.WARNING, "kvnode"):
@@ -94,7 +92,7 @@ def test_refusal_by_a_node_that_has_not_joined_yet_is_only_a_warning(caplog):
     async def test():
         async with Rig() as rig:
             rig.other.header = rig.other.header._replace(epoch=0)
-            rig.other.hello = peer_pb2.Hello(refused=True, reason="n2 is not a member", votes=True)
+            rig.other.hello = new_hello(node="n2", refused=True, reason="n2 is not a member")
             for _ in range(4):
                 await rig.other.dialled.get()
 
@@ -106,23 +104,20 @@ def test_refusal_by_a_node_that_has_not_joined_yet_is_only_a_warning(caplog):
     ]
 
 
-@pytest.mark.parametrize("votes", [True, False])
-async def test_next_hello_carries_the_topology_to_an_outdated_peer_that_supports_changes(
-    votes: bool,
-) -> None:
+async def test_next_hello_carries_the_topology_to_a_peer_whose_own_is_older() -> None:
     async with Rig() as rig:
         rig.other.header = rig.other.header._replace(epoch=0)
-        rig.other.hello = peer_pb2.Hello(refused=True, reason="n1 is not a member", votes=votes)
+        rig.other.hello = new_hello(node="n2", refused=True, reason="n1 is not a member")
         for _ in range(4):
             await rig.other.dialled.get()
         hellos = [rig.other.greeted.get_nowait() for _ in range(4)]
         reported = [each.HasField("topology") for each in hellos]
-        assert (reported[0], any(reported)) == (False, votes)
+        assert (reported[0], any(reported)) == (False, True)
 
 
 async def test_permanent_rejection_stops_the_node_with_its_reason() -> None:
     async with Rig() as rig:
-        no = peer_pb2.Hello(node="n2", refused=True, final=True, reason="n1 lives elsewhere")
+        no = new_hello(node="n2", refused=True, final=True, reason="n1 lives elsewhere")
         rig.other.hello = no
         with pytest.raises(ServeError, match="n1 lives elsewhere"):
             await rig.driven.pump.failed
@@ -130,7 +125,7 @@ async def test_permanent_rejection_stops_the_node_with_its_reason() -> None:
 
 async def test_a_copy_that_answers_at_a_peers_address_is_not_linked_with() -> None:
     async with Rig(starts=False) as rig:
-        known = peer_pb2.Hello(node="n2", incarnation=9, start_number=5, place="a" * 32)
+        known = new_hello(node="n2", incarnation=9, start_number=5, place="a" * 32)
         rig.local.handshaker.on_hello(known)
         rig.other.hello.place = "b" * 32
         await rig.other.server.start()
@@ -183,17 +178,3 @@ async def test_a_member_with_a_new_address_is_dialled_there() -> None:
         assert rig.peer.address != second.address
         rig.links.stop()
         await there.server.stop(None)
-
-
-async def test_the_link_to_an_old_version_ends_when_conditional_writes_are_enabled(caplog):
-    async with Rig() as rig:
-        await rig.up()
-        enabled = replace(rig.cluster, epoch=9, has_conditional_writes=True)
-        rig.local.installer.install(encode_topology(enabled))
-        assert not rig.peer.is_up
-        while "peer_refused peer=n2" not in caplog.text:
-            await rig.other.dialled.get()
-        assert "which uses conditional writes" in caplog.text
-        rig.other.hello.feature_level = 3
-        await rig.events.next(PeerDown)
-        await rig.events.next(PeerUp)

@@ -12,14 +12,12 @@ import pytest
 from kvnode.core.base.batch import Family
 from kvnode.core.messages.background import BackgroundRequests, KeysUsed
 from kvnode.core.messages.events import TopologyChanged
-from kvnode.core.ring.features import CURRENT_LEVEL, FeatureLevel
 from kvnode.core.ring.topology import PLANNED_EPOCH
 from kvnode.runtime.peers.codec import BadFrame
+from kvnode.runtime.peers.handshakes import new_hello
 from kvnode.runtime.peers.incarnations import Incarnation
-from kvnode.runtime.peers.known_peers import KnownPeers
 from kvnode.runtime.peers.local_member import LocalMember
 from kvnode.runtime.peers.topology_installer import TOPOLOGY
-from kvnode.runtime.peers.version_gate import level_of
 from kvnode.runtime.pump import wall_ms
 from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.port import StorageDamaged
@@ -228,8 +226,8 @@ def test_unproven_mark_of_a_restored_store_is_stored() -> None:
 
 def test_peers_older_incarnation_does_not_replace_its_newer_one() -> None:
     one = start(FaultyEngine())
-    one.handshaker.on_hello(peer_pb2.Hello(node="n2", incarnation=22, start_number=9))
-    one.handshaker.on_hello(peer_pb2.Hello(node="n2", incarnation=33, start_number=4))
+    one.handshaker.on_hello(new_hello(node="n2", incarnation=22, start_number=9))
+    one.handshaker.on_hello(new_hello(node="n2", incarnation=33, start_number=4))
     assert one.peers.newest("n2")[:2] == (9, 22)
 
 
@@ -310,9 +308,9 @@ def test_retried_write_does_not_overwrite_a_newer_incarnation() -> None:
     retries: list[Callable[[], None]] = []
     one = start(engine, later=lambda _, act: retries.append(act))
     engine.faults.is_stalled = True
-    one.handshaker.on_hello(peer_pb2.Hello(node="n2", incarnation=22, start_number=1))
+    one.handshaker.on_hello(new_hello(node="n2", incarnation=22, start_number=1))
     engine.faults.is_stalled = False
-    one.handshaker.on_hello(peer_pb2.Hello(node="n2", incarnation=23, start_number=2))
+    one.handshaker.on_hello(new_hello(node="n2", incarnation=23, start_number=2))
     for retry in retries:
         retry()
     engine.flush()
@@ -324,7 +322,7 @@ async def test_peer_incarnation_is_stored_once_the_store_accepts_writes(fault: s
     engine = FaultyEngine()
     one = start(engine)
     setattr(engine.faults, fault, True)
-    one.handshaker.on_hello(peer_pb2.Hello(node="n2", incarnation=22, start_number=9))
+    one.handshaker.on_hello(new_hello(node="n2", incarnation=22, start_number=9))
     setattr(engine.faults, fault, False)
     before = engine.written
     while engine.written == before:
@@ -510,69 +508,3 @@ def test_non_member_stays_isolated_and_logs_it_once(
     hello = one.headers.begin_frame(with_topology=False)
     assert one.handshaker.dissent(hello) == one.installer.why_isolated
     assert one.headers.refuses(hello)
-
-
-@pytest.mark.parametrize(
-    ("fields", "level"),
-    [
-        ({}, FeatureLevel.V0_1),
-        ({"votes": True, "counts": True}, FeatureLevel.V0_2),
-        ({"votes": True, "counts": True, "feature_level": 3}, FeatureLevel.V0_3),
-        ({"feature_level": 2**32 - 1}, CURRENT_LEVEL),
-    ],
-)
-def test_feature_level_is_derived_from_the_hello_of_every_release(fields, level) -> None:
-    assert level_of(peer_pb2.Hello(**fields)) is level
-
-
-def test_hello_has_the_feature_level_and_the_flags_that_older_releases_read() -> None:
-    hello = new().handshaker.hello("n2")
-    assert (hello.feature_level, hello.votes, hello.counts) == (CURRENT_LEVEL, True, True)
-
-
-def unconfirmed(local):
-    """Return the nodes, of n1 and n2, that may lack conditional writes."""
-    members = local.topology.members[:2]
-    return local.node.peer_levels.unconfirmed(FeatureLevel.CONDITIONAL_WRITES, members)
-
-
-def test_the_feature_level_of_a_peer_is_remembered_until_the_peer_is_downgraded():
-    engine = FaultyEngine()
-    first = start(engine)
-    assert unconfirmed(first) == ["n2"]
-    meet(first, start(FaultyEngine(), 21, name="n2"))
-    second = start(engine, 12)
-    assert unconfirmed(second) == []
-    second.handshaker.on_hello(
-        peer_pb2.Hello(node="n2", incarnation=22, start_number=2, votes=True)
-    )
-    assert unconfirmed(start(engine, 13)) == ["n2"]
-
-
-def test_a_remembered_level_is_ignored_if_an_older_release_has_met_a_later_incarnation(monkeypatch):
-    engine = FaultyEngine()
-    meet(start(engine), start(FaultyEngine(), 21, name="n2"))
-    with monkeypatch.context() as patch:
-        patch.setattr(KnownPeers, "_remember_level", lambda *_: None)
-        start(engine, 12).handshaker.on_hello(
-            peer_pb2.Hello(node="n2", incarnation=22, start_number=2)
-        )
-    assert unconfirmed(start(engine, 13)) == ["n2"]
-
-
-@pytest.mark.parametrize("level", [FeatureLevel.V0_3, FeatureLevel.V0_4])
-def test_a_peer_before_0_4_0_is_turned_away_while_isolation_is_off(level: FeatureLevel) -> None:
-    local = start(FaultyEngine())
-    hello = peer_pb2.Hello(node="n2", feature_level=level)
-    local.handshaker.on_linked(peer_pb2.PeerFrame(hello=hello))
-    for is_off in (True, False):
-        message = encode_topology(local.topology)
-        message.epoch += 1
-        message.keyspaces[0].skip_isolation = is_off
-        local.installer.install(message)
-        why = local.versions.outdated(hello)
-        assert local.versions.outdated_since_handshake(2) == why
-        if is_off and level < FeatureLevel.V0_4:
-            assert "isolate_commands = false: start that node with version 0.4.0" in str(why)
-        else:
-            assert why is None

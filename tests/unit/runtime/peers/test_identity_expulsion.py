@@ -4,13 +4,12 @@ import pytest
 
 from kvnode.core.base.batch import Family
 from kvnode.core.ring.changes import changed
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.membership import Expel
+from kvnode.runtime.peers.handshakes import new_hello
 from kvnode.runtime.peers.membership import RestartRequired
 from kvnode.runtime.peers.topology_installer import TOPOLOGY
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.runtime.topology_codec import encode_topology
-from kvproto import peer_pb2
 from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.support.fakes.pump import FakePump
 from tests.support.members import start_member
@@ -27,11 +26,11 @@ def test_only_a_peers_newest_process_decides_whether_it_runs_in_memory():
         return start(engine, 12).node.background.expeller.in_memory
 
     engine = FaultyEngine()
-    in_memory = peer_pb2.Hello(node="n2", incarnation=22, start_number=1, in_memory=True)
+    in_memory = new_hello(node="n2", incarnation=22, start_number=1, in_memory=True)
     start(engine).handshaker.on_hello(in_memory)
     assert after_a_restart() == {2}
     local = start(engine, 13)
-    local.handshaker.on_hello(peer_pb2.Hello(node="n2", incarnation=23, start_number=2))
+    local.handshaker.on_hello(new_hello(node="n2", incarnation=23, start_number=2))
     local.handshaker.on_hello(in_memory)
     assert local.node.background.expeller.in_memory == after_a_restart() == set()
 
@@ -52,12 +51,3 @@ def test_expelled_node_rejects_clients_and_peers():
     local = start_member(node(WITHOUT_N1), FaultyEngine(), 11)
     assert local.installer.why_isolated
     assert local.headers.refuses(frame(WITHOUT_N1.epoch))
-
-
-def test_peer_before_0_5_0_is_turned_away_while_a_member_is_expelled():
-    local = start(FaultyEngine(), name="n2")
-    hello = peer_pb2.Hello(node="n3", feature_level=FeatureLevel.V0_4)
-    local.handshaker.on_linked(peer_pb2.PeerFrame(hello=hello))
-    assert local.versions.outdated(hello) is None
-    local.installer.install(encode_topology(WITHOUT_N1))
-    assert "0.5.0" in local.versions.outdated(hello) == local.versions.outdated_since_handshake(3)

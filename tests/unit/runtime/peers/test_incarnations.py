@@ -11,6 +11,7 @@ import pytest
 
 from kvnode.core.ring.topology import NodeId
 from kvnode.runtime.peers import incarnations
+from kvnode.runtime.peers.handshakes import new_hello
 from kvnode.runtime.peers.incarnations import NOBODY, Incarnation
 from kvproto import kv_pb2, peer_pb2
 from tests.unit.runtime.builders import Site
@@ -22,7 +23,7 @@ KNOWN = Incarnation(5, 22, 1_795_000_000_000, HERE)
 
 def hello(**reported: Any) -> peer_pb2.Hello:
     fields: dict[str, Any] = {"incarnation": 33, "start_number": 5, "place": THERE}
-    return peer_pb2.Hello(node="n2", **(fields | reported))
+    return new_hello(node="n2", **(fields | reported))
 
 
 @pytest.mark.parametrize("start", [1, 5])

@@ -8,7 +8,6 @@ import grpc
 import pytest
 
 from kvnode.core.messages.events import PeerDown
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.runtime.peers.codec import BadFrame
 from kvnode.runtime.peers.publications import BATCH_BYTES, Publication, decode_publications
 from kvproto import peer_pb2
@@ -24,12 +23,6 @@ def publication(number: int, size: int = 1) -> Publication:
     return Publication("default", b"%d" % number, bytes(size), is_sharded=bool(number % 2))
 
 
-def current_rig() -> Rig:
-    rig = Rig(**PATIENT)
-    rig.other.hello.feature_level = FeatureLevel.PUBLICATIONS
-    return rig
-
-
 async def next_batch(rig: Rig) -> list[Publication]:
     kind, sent = await rig.other.heard.get()
     while not sent.publications:
@@ -39,7 +32,7 @@ async def next_batch(rig: Rig) -> list[Publication]:
 
 
 async def test_next_batch_waits_for_the_confirmation_and_replication_does_not():
-    async with current_rig() as rig:
+    async with Rig(**PATIENT) as rig:
         await rig.up()
         (queue,) = rig.links.publication_queues()
         published = [publication(number, BATCH_BYTES // 2) for number in range(3)]
@@ -55,7 +48,7 @@ async def test_next_batch_waits_for_the_confirmation_and_replication_does_not():
 
 
 async def test_lost_stream_drops_its_publications_and_the_next_one_carries_new_ones():
-    async with current_rig() as rig:
+    async with Rig(**PATIENT) as rig:
         await rig.up()
         queue = rig.peer.publications
         queue.offer(publication(1))
@@ -66,19 +59,6 @@ async def test_lost_stream_drops_its_publications_and_the_next_one_carries_new_o
         await rig.up()
         queue.offer(publication(3))
         assert await next_batch(rig) == [publication(3)]
-
-
-async def test_node_of_0_2_0_gets_no_publications():
-    rig = Rig(**PATIENT)
-    rig.other.hello.counts = True
-    async with rig:
-        rig.peer.publications.offer(publication(1))  # queued before a downgrade
-        await rig.up()
-        assert rig.links.publication_queues() == []
-        rig.links.send(2, [write(1, size=100_000)])
-        while not (sent := (await rig.other.heard.get())[1]).writes.id:
-            assert not sent.publications
-        assert not sent.publications
 
 
 async def test_batch_is_confirmed_once_delivered_and_an_early_one_ends_the_stream():

@@ -82,7 +82,7 @@ async def test_malformed_hello_or_foreign_cluster_is_rejected(
         assert not site.pump.failed.done()
 
 
-@pytest.mark.parametrize("first", [frame(), hello("n9")], ids=["nobody", "stranger"])
+@pytest.mark.parametrize("first", [hello(""), hello("n9")], ids=["nobody", "stranger"])
 async def test_non_member_is_rejected(first: peer_pb2.PeerFrame) -> None:
     async with Site() as site:
         talk = site.open("Peer/Link")
@@ -139,44 +139,6 @@ async def test_peer_that_disagrees_on_ownership_is_rejected_but_may_retry() -> N
         assert (answer.refused, answer.final) == (True, False)
         assert "n1 and n2 disagree on partition ownership" in answer.reason
         await linked(site, owners=digest_of_owners(site.local.topology))
-
-
-async def test_old_version_is_rejected_permanently_after_a_topology_change() -> None:
-    """It is sent no topology, because it would store only the part that it understands."""
-    async with Site() as site:
-        await linked(site, votes=False)
-    async with Site(topology().with_members(topology().members)) as site:
-        talk = site.open("Peer/Link")
-        await talk.send(hello(votes=False))
-        answer = await next_response(talk)
-        assert (answer.hello.refused, answer.hello.final) == (True, True)
-        assert "n2 runs a version of kvnode that is too old for cluster" in answer.hello.reason
-        assert not answer.HasField("topology")
-
-
-@pytest.mark.parametrize("node", ["n2", "joining"])
-@pytest.mark.parametrize("votes", [False, True], ids=["0.1.0", "0.2.0"])
-async def test_old_version_is_rejected_permanently_once_conditional_writes_are_enabled(
-    node, votes, caplog
-):
-    async with Site(replace(topology(), epoch=2, has_conditional_writes=True)) as site:
-        talk = site.open("Peer/Link")
-        await talk.send(hello(node, votes=votes))
-        answer = await next_response(talk)
-        assert (answer.hello.refused, answer.hello.final) == (True, True)
-        assert "which uses conditional writes" in answer.hello.reason
-        assert answer.hello.reason in caplog.text
-        assert not answer.HasField("topology")
-        await linked(site, feature_level=3)
-
-
-async def test_connected_old_version_loses_its_stream_when_conditional_writes_are_enabled():
-    async with Site() as site:
-        talk = await linked(site)
-        site.broadcasts_topology = True
-        enabled = replace(topology(), epoch=2, has_conditional_writes=True)
-        site.local.installer.install(encode_topology(enabled))
-        await talk.end()
 
 
 async def test_requests_are_answered_on_the_stream_that_they_came_on() -> None:
@@ -410,13 +372,12 @@ async def test_higher_start_from_another_place_is_a_move_once_it_answers_at_the_
 
 @pytest.mark.parametrize(
     "claim",
-    [{"receiver": "n3", "place": HERE}, {"known_incarnation": 77, "place": HERE}, {"place": THERE}],
-    ids=["for another node", "for another node, from 0.5.0", "from a copy"],
+    [{"receiver": "n3", "place": HERE}, {"place": THERE}],
+    ids=["for another node", "from a copy"],
 )
 async def test_misdirected_hello_changes_neither_the_store_nor_the_topology(claim) -> None:
     async with Site() as site:
         site.local.handshaker.on_hello(hello(place=HERE).hello)
-        site.local.handshaker.on_hello(hello("n3", incarnation=77).hello)
         answering(site, 0)
         written = site.engine.written
         first = hello(incarnation=33, start=2, epoch=2, **{"known_incarnation": 5} | claim)

@@ -6,13 +6,15 @@ from dataclasses import replace
 
 import pytest
 
+from kvnode.core.base.batch import WriteBatch
 from kvnode.core.constants import CHANGES_KNOWN
 from kvnode.core.membership.paxos.enabling import ENABLING_ID
 from kvnode.core.membership.paxos.proposal import ProposalResult
+from kvnode.core.messages.events import Outbox
+from kvnode.core.ring.ballots import Ballot, BallotKind, Round
 from kvnode.core.ring.changes import (
     FLUSH_ID_PREFIX,
     AddNode,
-    AlterKeyspace,
     Change,
     CreateKeyspace,
     DropKeyspace,
@@ -23,10 +25,7 @@ from kvnode.core.ring.changes import (
     RemoveNode,
     ReplaceNode,
 )
-from kvnode.core.ring.features import FeatureLevel
-from kvnode.core.ring.membership import Regroup
 from tests.support.core.cluster import Cluster
-from tests.support.core.groups import target_groups
 from tests.support.core.proposals import advance_undecided, propose, voting_cluster
 
 CARTS = CreateKeyspace("carts", {})
@@ -289,7 +288,7 @@ def test_dead_joining_nodes_do_not_block_changes() -> None:
     assert [(one.result, one.epoch) for one in outcomes] == [(ProposalResult.MADE, 3)]
 
 
-def test_nothing_is_proposed_while_a_member_may_run_an_older_version() -> None:
+def test_first_change_waits_until_every_member_is_known_to_have_run() -> None:
     cluster = voting_cluster(3)
     cluster.stop(3)
     cluster.restart(1)
@@ -297,10 +296,35 @@ def test_nothing_is_proposed_while_a_member_may_run_an_older_version() -> None:
     outcomes = propose(cluster, 1, b"id", CARTS, s=1.0)
     cluster.advance(2)
     assert [one.result for one in outcomes] == [ProposalResult.UNAVAILABLE]
-    assert outcomes[0].why.startswith("n3 may run an older version")
+    assert outcomes[0].why.endswith("n3")
+    cluster[1].node.proposer.on_remembered(3)
+    outcomes = propose(cluster, 1, b"id", CARTS, s=10.0)
+    cluster.advance(10)
+    assert [one.result for one in outcomes] == [ProposalResult.MADE]
 
 
-def test_first_change_can_remove_a_lost_node_whose_version_is_unknown() -> None:
+@pytest.mark.parametrize("ended_by", ["the last hello", "the time"])
+def test_restarted_member_does_not_vote_while_a_peer_may_yet_report_a_restored_disk(ended_by):
+    cluster = voting_cluster(3)
+    cluster.restart(2, is_connected=False)
+    cluster.connect(2, 1)
+    proposer = cluster[2].node.proposer
+    proposer.on_remembered(3)
+
+    def votes():
+        prepare = Ballot(BallotKind.PREPARE, cluster.topology.epoch, Round(1, 1), 0)
+        proposer.on_ballots(1, [prepare], WriteBatch(), out := Outbox())
+        return [ballot.kind for ballot in out.held_peers.get(1, [])]
+
+    assert votes() == []
+    if ended_by == "the last hello":
+        proposer.on_handshake(3)
+    else:
+        proposer.on_time(proposer.voter.meets_until, Outbox())
+    assert votes() == [BallotKind.PROMISED]
+
+
+def test_first_change_can_remove_a_lost_node_that_is_not_known_to_have_run() -> None:
     cluster = voting_cluster(5)
     for number in range(1, 6):
         cluster.stop(number)
@@ -314,48 +338,3 @@ def test_first_change_can_remove_a_lost_node_whose_version_is_unknown() -> None:
         ProposalResult.UNAVAILABLE,
         ProposalResult.MADE,
     ]
-
-
-def test_nothing_is_proposed_after_a_member_is_downgraded() -> None:
-    cluster = voting_cluster(3)
-    cluster[1].node.peer_levels.record(3, FeatureLevel.V0_1)
-    outcomes = propose(cluster, 1, b"id", CARTS, s=1.0)
-    cluster.advance(2)
-    assert [one.result for one in outcomes] == [ProposalResult.UNAVAILABLE]
-
-
-def test_isolation_is_turned_off_only_when_every_member_knows_the_setting() -> None:
-    cluster = voting_cluster(3)
-    changes = CARTS, AlterKeyspace("carts", {"isolate_commands": False})
-    cluster[1].node.peer_levels.record(3, FeatureLevel.V0_3)
-    refused = propose(cluster, 1, b"early", *changes)
-    cluster.advance(5)
-    assert [one.result for one in refused] == [ProposalResult.UNAVAILABLE]
-    assert "0.4.0 or later on every node: upgrade or start n3" in refused[0].why
-    assert names(cluster) == [["default"]] * 3
-
-    cluster[1].node.peer_levels.record(3, FeatureLevel.V0_4)
-    propose(cluster, 1, b"late", *changes)
-    cluster.advance(5)
-    assert [one.isolate_commands for one in cluster[1].node.topology.keyspaces] == [True, False]
-
-
-def test_cluster_is_divided_into_groups_only_once_every_member_knows_groups() -> None:
-    cluster = voting_cluster(5)
-    node = cluster[1].node
-    node.peer_levels.record(3, FeatureLevel.V0_4)
-    propose(cluster, 1, b"grow", AddNode("n6", "a:6"))
-    cluster.advance(5)
-    assert len(target_groups(node.topology)["default"]) == 1
-
-    outcomes = propose(cluster, 1, b"early", Regroup())
-    cluster.advance(5)
-    (refused,) = outcomes
-    assert refused.result is ProposalResult.IMPOSSIBLE
-    assert refused.why.endswith("upgrade or start n3, n6")
-
-    for number in (3, 6):
-        node.peer_levels.record(number, FeatureLevel.GROUPS)
-    propose(cluster, 1, b"late", Regroup())
-    cluster.advance(5)
-    assert len(target_groups(node.topology)["default"]) == 2

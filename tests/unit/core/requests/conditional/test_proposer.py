@@ -299,14 +299,14 @@ def test_a_manifest_is_a_value_only_for_the_raw_requests_of_a_queue(cluster):
     assert refused.code is ErrorCode.INVALID_REQUEST
 
 
-def test_the_first_call_is_refused_until_every_member_has_announced_its_version():
+def test_the_first_call_is_refused_until_every_member_is_known_to_have_run():
     cluster = conditional_cluster(is_enabled=False, jobs=JobName)
     cluster.stop(cluster.replicas()[2])
     cluster.restart(cluster.replicas()[0])
     cluster.advance(3)  # The restarted node stops waiting for the missing member.
     failure = call(cluster, READ)
     assert (failure.code, failure.outcome) == (ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED)
-    assert "0.3.0 or later" in failure.message
+    assert "up once" in failure.message
 
 
 def test_a_failed_retry_stays_failed_after_the_expired_value_was_purged(cluster):
