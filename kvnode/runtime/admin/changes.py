@@ -159,7 +159,7 @@ class ChangeCalls:
             require_right(request.changes)
         except InvalidOperation as refused:
             note(action, "denied", request)
-            await abort_call(context, STATUSES[refused.code], str(refused))
+            await abort_call(context, STATUSES[refused.code], str(refused), refused.reason)
 
     # ---- dry runs (PlanTopology) ---------------------------------------------------------
 
