@@ -139,11 +139,9 @@ def test_a_page_of_conflicts_reveals_no_key_of_another_keyspace(secured):
         assert not [token for token in tokens if b"secret" in token]
         assert len({len(token) for token in tokens[:3]}) == 1
 
-        # A plaintext token still works, and where it points among other keyspaces has no effect.
-        for at_ms in (now_ms - 20, now_ms - 8, now_ms - 1):
-            request.after = b"s" + at_ms.to_bytes(8)
-            page = auditor.call(CLUSTER + "ListConflicts", request).parsed(pb.ListConflictsResponse)
-            assert [conflict.key for conflict in page.conflicts] == [b"own"]
+        # A forged token cannot probe the keys of other keyspaces.
+        request.after = b"s" + (now_ms - 8).to_bytes(8)
+        assert auditor.call(CLUSTER + "ListConflicts", request).code == "INVALID_ARGUMENT"
 
 
 # ---- large values -------------------------------------------------------------------------------
