@@ -75,7 +75,7 @@ from kvnode.core.messages.events import (
 )
 from kvnode.core.messages.feed import ChangesAbandoned, ClientChanges
 from kvnode.core.messages.journal import JournalRequest, JournalResponse, JournalWake
-from kvnode.core.messages.scans import ClientLists, SliceRequest
+from kvnode.core.messages.scans import ClientLists, SliceRequest, SliceResponse
 from kvnode.core.replica.ack_ranges import apply_ordinary_puts
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.fallback import Fallback
@@ -542,7 +542,7 @@ class Node:
                 self.runner.on_response(event.sender, response)
             elif isinstance(response, JournalResponse):
                 self.feed.on_response(event.sender, response)
-            else:
+            elif isinstance(response, SliceResponse):
                 self.pages.on_response(event.sender, response)
 
     def _wake_services(self) -> None:

@@ -2,7 +2,7 @@
 
 `kvnode up` gives each node a file in KVNODE_ROUTES, which maps peers to the addresses to dial in
 place of their own. The node reads it at startup and on SIGURG, and confirms it in a second file.
-A process without a handler ignores that signal, so it cannot harm a starting or an older node.
+A process without a handler ignores that signal, so it cannot harm a node that is still starting.
 
 Invariants:
 - A node that was started without the variable cannot be rerouted.

@@ -144,7 +144,6 @@ class Server:
             limits,
             cluster_key=cluster_key.key,
             now_us=now_us,
-            peer_levels=node.peer_levels,
             number=node.replica.number,
         )
 

@@ -206,7 +206,7 @@ class PeerFrame(_message.Message):
     publications_delivered: _builtins.bool
     """The response to a batch, which allows the next one."""
     incarnation: _builtins.int
-    """The sender's progress (kvnode.runtime.peers.rollbacks). Not sent before 0.6.0."""
+    """The sender's progress (kvnode.runtime.peers.rollbacks)."""
     durable_turn: _builtins.int
     @_builtins.property
     def hello(self) -> Global___Hello:
@@ -250,11 +250,11 @@ class PeerFrame(_message.Message):
 
     @_builtins.property
     def publications(self) -> _containers.RepeatedCompositeFieldContainer[Global___Publication]:
-        """Only on `Bulk`, one batch at a time. Never sent to 0.1.0 or 0.2.0."""
+        """Only on `Bulk`, one batch at a time."""
 
     @_builtins.property
     def call_pieces(self) -> _containers.RepeatedCompositeFieldContainer[Global___CallPiece]:
-        """Only on `Bulk`. Never sent to 0.1.0 or 0.2.0."""
+        """Only on `Bulk`."""
 
     @_builtins.property
     def notices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
@@ -262,7 +262,7 @@ class PeerFrame(_message.Message):
 
     @_builtins.property
     def latches(self) -> Global___LatchBatch:
-        """Only on `Link`. Never sent to a release before 0.4.0."""
+        """Only on `Link`."""
 
     def __init__(
         self,
@@ -346,7 +346,7 @@ class LatchBatch(_message.Message):
     def modes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def keyspace(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """If not empty, the request wants leaves with its grant. Not sent before 0.8.0."""
+        """If not empty, the request wants leaves with its grant."""
 
     @_builtins.property
     def granted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -451,14 +451,14 @@ class HomeRequest(_message.Message):
     must_finish: _builtins.bool
     """The command may have written, so overload must not end it."""
     until: _builtins.int
-    """As in CommandsRequest. Nodes before 0.7.0 ignore these."""
+    """As in CommandsRequest."""
     r: _builtins.int
     ttl_ms: _builtins.int
     expires_ms: _builtins.int
     accepts_loss: _builtins.bool
     """The command only writes, so it takes a key that may have been lost for absent."""
     caller: _builtins.int
-    """The calling node and its leaf for the key, if that has matched a peer's. Nodes before 0.8.0 ignore these."""
+    """The calling node and its leaf for the key, if that has matched a peer's."""
     leaf: _builtins.int
     keep_ttl: _builtins.bool
     """As in CommandsRequest. Nodes before 0.8.0 ignore it."""
@@ -724,9 +724,9 @@ class Hello(_message.Message):
     feature_level: _builtins.int
     """See kvnode.core.ring.features."""
     in_memory: _builtins.bool
-    """The sender loses its data when it restarts. Not sent before 0.5.0."""
+    """The sender loses its data when it restarts."""
     receiver: _builtins.str
-    """The id of the node that the hello is meant for. Not sent before 0.6.0, nor are the next two fields."""
+    """The id of the node that the hello is meant for."""
     receiver_address: _builtins.str
     """The receiver's address in the sender's topology."""
     address: _builtins.str
@@ -740,7 +740,7 @@ class Hello(_message.Message):
 
     @_builtins.property
     def earlier(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Incarnations of the sender that preceded `incarnation`, newest first. Not sent before 0.5.0, nor is the next field."""
+        """Incarnations of the sender that preceded `incarnation`, newest first."""
 
     @_builtins.property
     def known_earlier(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -809,14 +809,12 @@ class Heartbeat(_message.Message):
     @_builtins.property
     def agreed_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """In a reply: the times that the sender has seen a majority of the clocks show, advanced to the present.
-        See kvnode.core.membership.liveness.clock_skew. Releases up to 0.4.0 neither send nor read them.
+        See kvnode.core.membership.liveness.clock_skew.
         """
 
     @_builtins.property
     def silent(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The numbers of the nodes that the sender has found silent. The receiver probes them itself.
-        Releases up to 0.4.0 ignore this field and the next, and send heartbeats to all peers anyway.
-        """
+        """The numbers of the nodes that the sender has found silent. The receiver probes them itself."""
 
     def __init__(
         self,
@@ -922,11 +920,11 @@ class ReplicaWriteReplies(_message.Message):
 
     @_builtins.property
     def more(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The number of consecutive ids after this one that are also DONE. Never sent to 0.1.0."""
+        """The number of consecutive ids after this one that are also DONE."""
 
     @_builtins.property
     def unproven(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
-        """The replica may lack earlier writes. Not sent before 0.6.0."""
+        """The replica may lack earlier writes."""
 
     def __init__(
         self,
@@ -1024,11 +1022,11 @@ class ReplicaReadReplies(_message.Message):
 
     @_builtins.property
     def behind(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
-        """Another node may hold hints for the replica. Not sent before 0.6.0."""
+        """Another node may hold hints for the replica."""
 
     @_builtins.property
     def lost(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
-        """The key is absent, in a range that no replica can vouch for. Not sent before 0.7.0."""
+        """The key is absent, in a range that no replica can vouch for."""
 
     def __init__(
         self,
@@ -1070,9 +1068,7 @@ class Forwards(_message.Message):
 
     @_builtins.property
     def at_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """For the writes of Redis commands (kvnode.core.base.moment). Both are empty if the frame has none. Releases before 0.5.0
-        ignore them.
-        """
+        """For the writes of Redis commands (kvnode.core.base.moment). Both are empty if the frame has none."""
 
     @_builtins.property
     def admitted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]: ...
@@ -1118,28 +1114,18 @@ class ExchangeAsks(_message.Message):
     @_builtins.property
     def take_over(self) -> _containers.RepeatedCompositeFieldContainer[Global___TakeOver]: ...
     @_builtins.property
-    def journals(self) -> _containers.RepeatedCompositeFieldContainer[Global___JournalRequest]:
-        """Never sent to a release before 0.4.0."""
-
+    def journals(self) -> _containers.RepeatedCompositeFieldContainer[Global___JournalRequest]: ...
     @_builtins.property
-    def used(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeysUsed]:
-        """Never sent to a release before 0.4.0."""
-
+    def used(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeysUsed]: ...
     @_builtins.property
-    def evict(self) -> _containers.RepeatedCompositeFieldContainer[Global___EvictKeys]:
-        """Never sent to a release before 0.4.0."""
-
+    def evict(self) -> _containers.RepeatedCompositeFieldContainer[Global___EvictKeys]: ...
     @_builtins.property
-    def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___JournalCopy]:
-        """Never sent to a release before 0.5.0."""
-
+    def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___JournalCopy]: ...
     @_builtins.property
-    def space(self) -> _containers.RepeatedCompositeFieldContainer[Global___SpaceReport]:
-        """Never sent to a release before 0.5.0."""
-
+    def space(self) -> _containers.RepeatedCompositeFieldContainer[Global___SpaceReport]: ...
     @_builtins.property
     def contacts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The ids of requests for a ContactReport. Never sent to a release before 0.6.0."""
+        """The ids of requests for a ContactReport."""
 
     def __init__(
         self,
@@ -1235,7 +1221,7 @@ class KeysUsed(_message.Message):
 
     @_builtins.property
     def age_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """How long ago each was read. Empty means just now, as releases before 0.7.0 assume."""
+        """How long ago each was read. Empty means just now."""
 
     def __init__(
         self,
@@ -1404,15 +1390,15 @@ class AskSlice(_message.Message):
     brief: _builtins.bool
     """A digest is enough."""
     entries_only: _builtins.bool
-    """Only entries of collections. Nodes of 0.2.0 ignore this and return more."""
+    """Only entries of collections."""
     hides_members: _builtins.bool
-    """Skip the entries that hold the members of typed keys. Nodes of 0.2.0 ignore this."""
+    """Skip the entries that hold the members of typed keys."""
     xor: _builtins.int
     """With `brief`: the `xor` of the replica that has returned the range. A replica whose hash trees confirm it returns it
-    as its `digest`. Nodes before 0.5.0 ignore this.
+    as its `digest`.
     """
     relays_hints: _builtins.bool
-    """Pass the range's hints on to its replicas instead. Never sent to a release before 0.6.0."""
+    """Pass the range's hints on to its replicas instead."""
     def __init__(
         self,
         *,
@@ -1590,9 +1576,7 @@ class JournalRequest(_message.Message):
     limit: _builtins.int
     wake_ms: _builtins.int
     member: _builtins.int
-    """Never set for a release before 0.5.0."""
     keeps_expiries: _builtins.bool
-    """A release before 0.5.0 leaves out no entry anyway."""
     @_builtins.property
     def filter(self) -> Global___JournalFilter: ...
     def __init__(
@@ -1784,11 +1768,11 @@ class TellRoots(_message.Message):
 
     @_builtins.property
     def with_traces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The partitions that have traces to copy. Not sent before 0.6.0."""
+        """The partitions that have traces to copy."""
 
     @_builtins.property
     def lost(self) -> _containers.ScalarMap[_builtins.int, _builtins.bytes]:
-        """By partition, the ranges that the responder cannot vouch for. Not sent before 0.7.0."""
+        """By partition, the ranges that the responder cannot vouch for."""
 
     def __init__(
         self,
@@ -1918,7 +1902,7 @@ class TellSlice(_message.Message):
     behind: _builtins.bool
     """As in ReplicaReadReplies."""
     lost: _builtins.bool
-    """The slice covers a range that no replica can vouch for. Not sent before 0.7.0."""
+    """The slice covers a range that no replica can vouch for."""
     @_builtins.property
     def key(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Storage keys, in order."""

@@ -88,7 +88,7 @@ class RootsResponse(NamedTuple):
     copy of one of the requester's partitions.
     """
     epoch: int = 0
-    """The epoch of the responder's topology. Release 0.1.0, whose topology is fixed, sends 0."""
+    """The epoch of the responder's topology."""
 
     def keeps_nothing_at(self, epoch: int) -> bool:
         """Return whether the responder keeps nothing under the topology of this epoch.
@@ -125,7 +125,7 @@ class KeysRequest(NamedTuple):
 
     A `limit` of 0 instead requests the chunk digests (hashes of key ranges) of the collection that
     is stored under `start`. If the response has no keys and an empty `covered`, the digests have
-    not been computed yet. Release 0.1.0 has no digests and returns the first key instead.
+    not been computed yet.
     """
 
     id: int
@@ -158,7 +158,7 @@ class KeysResponse(NamedTuple):
     """
     records: tuple[Encoded, ...] = ()
     """The whole encoded records, if the request set `wants_records`. They include the replicas'
-    votes on conflicts. Release 0.1.0 sends record hashes instead.
+    votes on conflicts.
     """
     is_busy: bool = False
     """Whether the sender is serving clients, so that the requester should throttle the stream."""

@@ -85,7 +85,7 @@ class JournalResponse(NamedTuple):
     member: int = 0
     """The request's `member`, whatever the status is."""
     reached_time: int = 0
-    """The hybrid time of the entry at `reached`, if that is below `end`. 0.4.0 sends none."""
+    """The hybrid time of the entry at `reached`, if that is below `end`."""
 
 
 class JournalSource(NamedTuple):

@@ -53,9 +53,7 @@ class KeyRange(NamedTuple):
     is_reverse: bool = False
     """Whether to scan backwards. A reverse range lies within one partition."""
     is_entries_only: bool = False
-    """Whether to return only entries of collections. Replicas of release 0.2.0 ignore this flag, so
-    the coordinator applies the filter too.
-    """
+    """Whether to return only entries of collections."""
     hides_members: bool = False
     """Whether to skip the entries that hold the members of typed keys. A range within one
     collection then includes all of that collection's members, unless a cursor has narrowed it.

@@ -2,7 +2,7 @@
 
 The entries that one turn adds to one keyspace are stored together as a *block*, so that the cost of
 a write to the store is shared among them. Everything is in Family.META, because a new column family
-would keep earlier releases from opening the store.
+would keep the previous release from opening the store.
 """
 
 from __future__ import annotations

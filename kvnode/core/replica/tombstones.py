@@ -14,7 +14,7 @@ traces, and the reaper reads only the part that is due.
 
 A CRDT such as a counter needs cleanup before it can be purged (kvnode.core.jobs.reaping.cleanup).
 Its due time is that of the cleanup plus `CLEANUP`, so these entries form a second queue behind the
-first. Releases up to 0.2.0 never find them due.
+first.
 
 Node clocks guarantee that no version covered by a tombstone can return. Two kinds of write escape
 that guarantee: an older put without a context that only fallback nodes acknowledged during a

@@ -109,14 +109,12 @@ def changed(
     change_id: bytes,
     *,
     epoch: int | None = None,
-    may_split: bool = True,
     unproven: Unproven | None = None,
 ) -> Topology:
     """Return the next topology, with all these changes applied.
 
-    A recovery passes the result's `epoch`, which is otherwise the next one. `may_split` is False
-    while some member runs a version without groups. A cluster that is one group then stays so. The
-    replicas in `unproven` do not count as copies of a lost member's writes.
+    A recovery passes the result's `epoch`, which is otherwise the next one. The replicas in
+    `unproven` do not count as copies of a lost member's writes.
 
     Raises:
         InvalidChange: A change cannot be applied.
@@ -143,7 +141,7 @@ def changed(
         _check_not_rebalancing(topology, member_changes)
     added = next((change for change in changes if isinstance(change, AddRegion)), None)
     if member_changes:
-        membership = MembershipEditor(following, may_split=may_split, unproven=unproven)
+        membership = MembershipEditor(following, unproven=unproven)
         following = _with_members(
             following, membership, member_changes, epoch, adds_region=bool(added)
         )

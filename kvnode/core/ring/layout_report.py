@@ -24,7 +24,7 @@ UNEVEN = 0.1
 """A plan warns if one node gets this much more for its weight than another."""
 RACK_ADVICE = (
     "If rebalancing was paused or cancelled, run `kvnode transfers --resume`. Otherwise run "
-    "`kvnode regroup` once every node runs 0.5.0 or later."
+    "`kvnode regroup`."
 )
 
 

@@ -213,10 +213,8 @@ class MembershipEditor:
         "unproven",
     )  # fmt: skip
 
-    def __init__(
-        self, topology: Topology, *, may_split: bool = True, unproven: Unproven | None = None
-    ) -> None:
-        """Start with the members of a topology. The keywords are as for `changes.changed`."""
+    def __init__(self, topology: Topology, *, unproven: Unproven | None = None) -> None:
+        """Start with the members of a topology. `unproven` is as for `changes.changed`."""
         self._members = {member.number: member for member in topology.members}
         self._owners_before = Counter(member.region for member in topology.members if member.owns)
         self._regions = [each.name for each in topology.regions or placed_regions(topology)]
@@ -227,7 +225,7 @@ class MembershipEditor:
         self.is_cancelled = False
         self.needs_reassignment = False
         """Whether the members' shares have changed, so that partitions must be reassigned."""
-        self.splitting = Splitting.ON_GROWTH if may_split else Splitting.NEVER
+        self.splitting = Splitting.ON_GROWTH
         self.only_regroups = True
         """Whether every change so far is a `Regroup`."""
         self.accepts_loss = False

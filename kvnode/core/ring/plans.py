@@ -79,21 +79,19 @@ class Plan:
     warnings: tuple[str, ...]
 
 
-def plan(
-    topology: Topology, changes: Sequence[Change], view: ClusterView, *, may_split: bool = True
-) -> Plan:
+def plan(topology: Topology, changes: Sequence[Change], view: ClusterView) -> Plan:
     """Return the rebalancing plan for these changes or, if there are none, for the current
     transfers.
 
     If a change adds a node, `view` must list that node's status under the number that it will get.
-    Those numbers start at `topology.next_number`. `may_split` is as for `changed`.
+    Those numbers start at `topology.next_number`.
 
     Raises:
         InvalidChange: The changes are invalid, or a node lacks disk space.
     """
     after, unproven = topology, view.unproven_partitions
     if changes:
-        after = changed(topology, changes, b"", may_split=may_split, unproven=unproven)
+        after = changed(topology, changes, b"", unproven=unproven)
     before, ends = _lists_before_and_after(topology, after)
     received = Counter(
         number

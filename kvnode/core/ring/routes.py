@@ -18,9 +18,6 @@ Invariants:
   its keyspaces.
 - Each transfer but the last fills a position permanently or removes a misplaced owner,
   so every route ends.
-
-Versions before 0.5.0 move straight to the target's nodes and leave owners in their positions. That
-is safe at any point of a route, and the next reassignment sets the target again.
 """
 
 from __future__ import annotations

@@ -17,7 +17,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from kvnode.core.ring.assignment.components import by_region, connected
-from kvnode.core.ring.assignment.placement import Splitting
 from kvnode.core.ring.assignment.positions import with_even_positions, with_racks_first
 from kvnode.core.ring.assignment.regions import assign_regions
 from kvnode.core.ring.errors import InvalidChange
@@ -156,9 +155,6 @@ def _set_targets(
         InvalidChange: The first position of a list would be vacant.
     """
     rack_of = {member.number: member.rack for member in membership.members}
-    has_spare = sum(member.owns for member in membership.members) > len(wanted[0])
-    # A promoted owner of a version before 0.5.0 would stop serving reads until it has caught up.
-    may_reorder = has_spare or membership.splitting is not Splitting.NEVER
     for partition, owners in enumerate(wanted):
         read, end = lists.read[partition], lists.end(partition)
         if any(number not in owners and number not in read for number in end):
@@ -170,11 +166,9 @@ def _set_targets(
             text = "too few nodes would remain for the keyspaces with a smaller n than others"
             raise InvalidChange(f"{text}: add a node first")
         if lists.keeps_positions and VACANT in goal:
-            goal = vacancies_last(goal) if may_reorder else goal
+            goal = vacancies_last(goal)
         elif lists.keeps_positions:
-            spread = with_racks_first(goal, end, rack_of)
-            if may_reorder or {*goal} != {*end} or lists.is_same(spread, end):
-                goal = spread
+            goal = with_racks_first(goal, end, rack_of)
         if goal == end:
             lists.goals.pop(partition, None)
         else:

@@ -197,37 +197,9 @@ class Topology:
         return tuple(keyspace for keyspace in self.keyspaces if keyspace.other is not None)
 
     @property
-    def has_flushes(self) -> bool:
-        """Whether a current or recently dropped keyspace has been flushed."""
-        return any(k.flushed for k in self.keyspaces) or any(k.flushed for k in self.dropped)
-
-    @property
     def has_feed(self) -> bool:
         """Whether a keyspace has a change feed."""
         return any(keyspace.feed_s for keyspace in self.keyspaces)
-
-    @property
-    def v0_4_setting(self) -> str | None:
-        """A setting in use that versions before 0.4.0 would drop, or None."""
-        if self.regions:
-            return "a region"
-        for keyspace in self.keyspaces:
-            levels = {keyspace.consistency, (keyspace.other or keyspace).consistency}
-            if levels != {Consistency.GLOBAL}:
-                return "consistency"
-            if keyspace.home:
-                return "home"
-            if not keyspace.isolate_commands:
-                return "isolate_commands = false"
-            if keyspace.notify_keyspace_events:
-                return "notify_keyspace_events"
-            if keyspace.feed_s:
-                return "a change feed"
-            if keyspace.max_bytes:
-                return "max_bytes"
-            if keyspace.evict is not Evict.NONE:
-                return "evict"
-        return None
 
     @property
     def discarded_at(self) -> int:

@@ -17,10 +17,7 @@ _LABELS = {
 """The top four bits of each job's ids, which are part of the wire format. A job without a label
 counts as anti-entropy.
 """
-_JOBS = {label: job for job, label in _LABELS.items()} | {0b1111: JobName.SCRUBBING}
-"""The job for each label. Releases up to 0.2.0 also send 0b1111, when they resolve differing
-payloads for one version.
-"""
+_JOBS = {label: job for job, label in _LABELS.items()}
 
 
 def job_tag(job: JobName | None) -> int:

@@ -48,8 +48,6 @@ class AddressBook:
         self.listed_by[hello.node] = hello.receiver_address
         if address := announced_address(hello):
             self._latest[hello.node] = address
-        else:  # An earlier release moves only with `kvnode set`.
-            self._latest.pop(hello.node, None)
 
     def is_unregistered(self, topology: Topology) -> bool:
         """Return whether this node has a new address that the topology does not list yet."""

@@ -293,7 +293,7 @@ def _encode_paxos(rows: Sequence[PartitionRoot | RootResult]) -> list[bytes]:
 
 
 def _decode_paxos(column: Sequence[bytes], rows: int) -> Sequence[bytes]:
-    """Return the Paxos reports of a message. Releases up to 0.2.0 never send the column."""
+    """Return the Paxos reports of a message. The column is empty if no row has any."""
     if not {*map(len, column)} <= {0, PAXOS_REPORT_BYTES}:
         raise BadExchange(f"a partition's Paxos state must have {PAXOS_REPORT_BYTES} bytes")
     return column or [b""] * rows

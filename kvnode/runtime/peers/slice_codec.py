@@ -1,7 +1,6 @@
 """Encodes and decodes the requests for slices of a key range, from which scan pages are built.
 
-A slice request is sent as an anti-entropy keys request with extra fields. A node too old to know
-slices answers it as a keys request, which shows the sender that the node is old.
+A slice request is sent as an anti-entropy keys request with extra fields.
 """
 
 from __future__ import annotations
@@ -22,8 +21,6 @@ def encode_slice_request(row: peer_pb2.AskKeys, request: SliceRequest) -> None:
     """Encode a request for a slice, one replica's share of a scan page, as a protobuf message."""
     span = request.span
     row.id, row.partition, row.start, row.end = request.id, request.partition, span.start, span.end
-    # Older nodes treat this as an anti-entropy key listing, so keep their response small.
-    row.limit = 1
     row.slice.head, row.slice.plain, row.slice.reverse = span.head, span.is_plain, span.is_reverse
     row.slice.limit, row.slice.room = request.limit, request.max_bytes
     row.slice.records, row.slice.alone = request.with_records, request.is_only_replica

@@ -77,8 +77,8 @@ _HEADING = (
     "Nodes read only [limits], `address` and `data` here.\n"
 )
 _HEADING_EPOCH = re.compile(r"^# Cluster .* agreed on it \(epoch (\d{1,20})\)", re.MULTILINE)
-"""Extracts the epoch from the first comment of a generated cluster.toml, also from release
-0.2.0.
+"""Extracts the epoch from the first comment of a generated cluster.toml, also from one that
+0.2.0 wrote.
 """
 
 DEFAULT_KEYSPACE: Final = "default"
@@ -121,7 +121,7 @@ class ClusterConfig:
     """For a file that a command generated from a running cluster, the epoch that it describes.
 
     It is 0 for a file that a person wrote. The epoch is stored in the comment that heads a
-    generated file, because nodes of earlier releases reject unknown keys.
+    generated file, because nodes of 0.8.0 reject unknown keys.
     """
 
 
@@ -472,14 +472,13 @@ def render(config: ClusterConfig) -> str:
 
 
 def _node_values(node: NodeConfig) -> dict[str, object]:
-    # The default region is omitted, because releases before 0.4.0 reject the key.
     region = None if node.region == DEFAULT_REGION else node.region
     return dataclasses.asdict(node) | {"region": region}
 
 
 def _keyspace_values(keyspace: Keyspace) -> dict[str, object]:
     values = dataclasses.asdict(keyspace) | {"ttl": keyspace.ttl_s}
-    # The defaults of these settings are omitted, because releases before 0.4.0 reject their keys.
+    # The defaults of these settings are omitted, to keep the file short.
     values["feed"] = keyspace.feed_s or None
     values["notify_keyspace_events"] = keyspace.notify_keyspace_events or None
     values["max_bytes"] = keyspace.max_bytes or None

@@ -143,7 +143,8 @@ def remains(cluster: Cluster) -> str:
     """Describe a node that still stores data of a dropped keyspace, or return ""."""
     newest = cluster.epochs[max(cluster.epochs)] if cluster.epochs else cluster.topology
     gone = {each.stored for each in newest.dropped if newest.stored(each.stored) is None}
-    for topology in cluster.epochs.values() if newest.has_flushes else ():
+    has_flushes = any(each.flushed for each in (*newest.keyspaces, *newest.dropped))
+    for topology in cluster.epochs.values() if has_flushes else ():
         gone |= {each.stored for each in topology.keyspaces if newest.stored(each.stored) is None}
     for host in cluster.hosts.values() if gone else ():
         for family, key_in in KEY_IN.items():

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import replace
+from unittest.mock import patch
 
 from kvnode.core.jobs.rebalance.steps import due
+from kvnode.core.ring.assignment import placement
 from kvnode.core.ring.assignment.ownership import assign
 from kvnode.core.ring.changes import Change, changed
 from kvnode.core.ring.member_status import ClusterView, MemberStatus, partitions_to_catch_up
@@ -45,6 +47,12 @@ def ungrouped(topology: Topology) -> Topology:
         for region in placed_regions(topology)
     ]
     return replace(topology, owner_numbers=tuple(sum(row, ()) for row in zip(*parts, strict=True)))
+
+
+def changed_in_one_group(topology: Topology, *changes: Change) -> Topology:
+    """Apply changes without splitting the cluster, so that only the new nodes receive data."""
+    with patch.object(placement, "_may_split", return_value=False):
+        return changed(topology, changes, b"")
 
 
 def seen(

@@ -289,11 +289,6 @@ def _narrow(
     for may_wait in (rechecks, False):
         theirs: KeyPage = yield FetchDigests(collection)
         ours = trees.sums.digests(collection)
-        if theirs.covered or (theirs.covered is None and not theirs.hashes):
-            # The peer runs release 0.1.0, which has no chunk digests, so list every key of the
-            # collection.
-            cursor.keep_to(collection, [(collection, end_of(collection))])
-            return
         if ours is not None and theirs.covered is None:
             cursor.keep_to(collection, differing_runs(ours, theirs.hashes, end_of(collection)))
             tally.narrowed += 1
@@ -304,7 +299,7 @@ def _narrow(
 
 
 def _copy(ranges: Sequence[Range]) -> Generator[Step, Any, None]:
-    """Stream all of the peer's records in these ranges. A peer of release 0.1.0 sends none."""
+    """Stream all of the peer's records in these ranges."""
     for start, end in ranges:
         at: bytes | None = start
         while at is not None:

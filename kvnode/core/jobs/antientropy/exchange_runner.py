@@ -351,12 +351,12 @@ class ExchangeRunner:
         # The next batch of records is requested only once the previous batch is durable.
         request = KeysRequest(0, *wanted, wants_records=True)
         batch: KeysResponse = yield from self._ask(run.begun.peer, request, durable=True)
-        keys, check = batch.keys[: len(batch.records)], partial(self._require_valid, run.begun)
+        keys, check = batch.keys, partial(self._require_valid, run.begun)
         if keys and not (yield from self._copies.store(keys, batch.records, check)):
             raise _Aborted
         run.tally.copied += len(batch.records)
         free_at = self._copies.on_stored(run.begun.peer, batch, self._now)
-        if batch.is_last or len(batch.records) < len(batch.keys):
+        if batch.is_last:
             return None
         self._together = 1
         self._rest(run)

@@ -11,8 +11,7 @@ Invariants:
 - A response is sent only once the state that it describes is durable.
 - No state is kept for the requester.
 - Pruning leaves at least one version, and does not change the causal context.
-- Siblings that clients merge are never pruned, even if the requester has older settings or runs an
-  older release.
+- Siblings that clients merge are never pruned, even if the requester has older settings.
 """
 
 from __future__ import annotations

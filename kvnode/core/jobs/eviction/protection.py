@@ -1,8 +1,8 @@
 """Recognizes held locks and sequences, which are never evicted.
 
 Clients build both from conditional writes, so both are recognized by the receipts of those writes.
-The write id of a lock has a mark. Clients before 0.5.0 set none, so an unmarked record is a lock if
-its value looks like one.
+The write id of a lock has a mark. Locks that were stored before 0.5.0 have none, so an unmarked
+record is a lock if its value looks like one.
 """
 
 from __future__ import annotations

@@ -70,7 +70,7 @@ def apply_batch(
         now_ms: The proposer's wall-clock time.
         default_ttl_ms: The keyspace's TTL, or 0 if it has none.
         has_feed: Whether a removed value's expiry time stays, so that the change feed can report
-            the cause. Nodes before 0.4.0, which a feed excludes, would apply it to increments.
+            the cause.
         is_member: Whether the key is a member of a typed key.
     """
     before, results = state, []

@@ -9,8 +9,8 @@ The cursor of a `local` keyspace is bound to one region. The other regions' writ
 region's journals when they are replicated or repaired.
 
 A cursor keeps its place in the journal of a member that has left, and reads on in a copy
-(kvnode.core.requests.feed.copies). Such a journal is not lost. It is nevertheless listed among the
-gaps, because a node of 0.4.0 would not read it.
+(kvnode.core.requests.feed.copies). Such a journal is not lost. The cursor's format nevertheless
+lists it among the gaps.
 
 Invariant: a position skips entries only if its member becomes a gap, and stays one until the
 consumer has read all other journals to their ends.

@@ -114,7 +114,7 @@ class KeyReads:
         # Votes can change the winner of a conflict without changing the fingerprint.
         is_final = record and result.confidence == Confidence.AGREED
         fingerprint = state_fingerprint(key, record, self._time_ms) if is_final else 0
-        if is_member(key) or is_cache_lock(key):  # Older nodes have journaled such locks.
+        if is_member(key) or is_cache_lock(key):  # Old journals list such locks.
             self._complete(key, KeyState(None, len(record), fingerprint))
             return
         state = KeyState(_change(key, result, self._time_ms), len(key) + len(record), fingerprint)

@@ -126,8 +126,6 @@ def _timeline(
 ) -> list[tuple[int, NodeNumber, JournalEntry | None]]:
     """Return a response's entries with their times, and then None if the journal continues."""
     entries, time = response.entries, response.reached_time
-    if not time and entries:
-        time = entries[-1].time
     end = [(time, member, None)] if time and response.reached < response.end else []
     return [*[(entry.time, member, entry) for entry in entries], *end]
 

@@ -45,7 +45,6 @@ from kvnode.core.keys import (
     StorageKey,
     is_cache_lock,
     is_entry,
-    is_member,
     partition_bounds,
 )
 from kvnode.core.messages.events import (
@@ -108,12 +107,16 @@ _new = tuple.__new__  # A page's rows take 12 % less time than with their constr
 _DROPPED = "the keyspace was dropped or flushed during the scan"
 _LATE = "the deadline passed"
 _BEHIND = "is receiving its hints"
-_OLD = "runs an older version that does not support scans"
+
+
+def _meets_cache_locks(request: ClientList) -> bool:
+    """Return whether a scan covers the entries of all collections in a keyspace."""
+    return not (request.span.is_plain or request.span.end)
 
 
 def _hide_cache_locks(request: ClientList, found: dict[StorageKey, Any]) -> None:
     """Remove the locks of `get_or_set` from what a scan of a whole keyspace has found."""
-    if not (request.span.is_plain or request.span.end):
+    if _meets_cache_locks(request):
         marked = [key for key in found if key[CACHE_LOCK_AT] == CACHE_LOCK_MARK]
         for key in filter(is_cache_lock, marked):
             del found[key]
@@ -195,11 +198,8 @@ class ScanCoordinator:
             else:
                 self._start(self._new_page(event.session, request))
 
-    def on_response(self, node: NodeNumber, response: SliceResponse | Any) -> None:
-        """Handle an owner's response with the keys of a scanned range.
-
-        A node of an older release that does not support scans replies with another type of message.
-        """
+    def on_response(self, node: NodeNumber, response: SliceResponse) -> None:
+        """Handle an owner's response with the keys of a scanned range."""
         page, part = self._parts.get(response.id, (None, None))
         if page is None or part is None:
             return
@@ -463,10 +463,8 @@ class ScanCoordinator:
     def _is_linked(self, node: NodeNumber) -> bool:
         return node == self._replica.number or node in self._coordinator.reachable
 
-    def _why_ignored(self, node: NodeNumber, response: object, request: ClientList) -> str:
+    def _why_ignored(self, node: NodeNumber, response: SliceResponse, request: ClientList) -> str:
         """Return why a response does not count towards r, or "" if it counts."""
-        if not isinstance(response, SliceResponse):
-            return _OLD
         if response.status is not Status.DONE:
             return response.status.name.lower()
         space = request.keyspace
@@ -488,9 +486,7 @@ class ScanCoordinator:
             self._merge_records(page, part, responses)
             return
         now_ms = 0 if request.lists_candidates else self._wall_ms
-        # The replicas of 0.2.0 do not apply these two filters, so the keys must be examined here.
-        is_filtered = request.span.is_entries_only or request.span.hides_members
-        if request.what is ScanDetail.COUNT and not (is_filtered or part.changing):
+        if request.what is ScanDetail.COUNT and not (_meets_cache_locks(request) or part.changing):
             counted = count_agreed(responses, now_ms=now_ms)
             if counted is not None:
                 part.counted, part.place, part.rows = counted, responses[0].place, {}
@@ -498,11 +494,6 @@ class ScanCoordinator:
         merged = merge(responses, now_ms=now_ms, is_reverse=request.span.is_reverse)
         part.place = merged.place
         every = merged.keys
-        if request.span.is_entries_only:  # Replicas of 0.2.0 also return other keys.
-            every = {key: is_agreed for key, is_agreed in every.items() if is_entry(key)}
-        if request.span.hides_members and any(each is not responses[0] for each in responses):
-            # A replica of 0.2.0 does not hide such keys, and then differs from the others.
-            every = {key: is_agreed for key, is_agreed in every.items() if not is_member(key)}
         _hide_cache_locks(request, every)
         if request.what is ScanDetail.ITEMS:
             part.rows = self._items(request, every, responses)
@@ -720,8 +711,6 @@ class ScanCoordinator:
             text += f" in region {names.pop()}"
             if reason is Reason.TOO_FEW_REPLICAS:
                 reason = Reason.TOO_FEW_IN_REGION
-        if _OLD in part.failed.values():
-            text += "; the others run an older version and must be upgraded first"
         text = self._coordinator.naming_down(text, filterfalse(self._is_linked, part.owners))
         return self._failed(request, ErrorCode.UNAVAILABLE, text, replies, reason)
 

@@ -180,9 +180,8 @@ class PagePart:
         end = slice_request.span.start if slice_request.span.is_reverse else slice_request.span.end
         if slice_request.is_digest_only:
             first = next(iter(self.responses.values()))
-            # A node of an older release sends all keys even if only a digest was requested.
-            digest = response.digest or digest_of(response.states)
-            is_equal = digest == first.xor or digest == digest_of(first.states)
+            digest = response.digest
+            is_equal = digest != 0 and (digest == first.xor or digest == digest_of(first.states))
             if response.place not in (b"", end) or not is_equal:
                 return False
             self.responses[node] = first

@@ -41,7 +41,7 @@ WEIGHT_STEPS: Final = 1_000
 fractions.
 """
 UNGROUPED_NODES_MAX: Final = 5
-"""A region of up to this many nodes is one group, and is placed as in versions before 0.5.0."""
+"""A region of up to this many nodes is one group."""
 
 
 class Candidate(Protocol):

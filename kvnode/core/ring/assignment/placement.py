@@ -5,9 +5,9 @@ its weight, and `ownership.assign` spreads those over the group's nodes. Groups 
 largest n of any keyspace.
 
 Invariants:
-- With a single group, the result is that of `ownership.assign`, as in versions before 0.5.0.
-- A region that is one oversized group stays so until it is regrouped. Older versions created such
-  regions, and splitting one moves much of its data.
+- With a single group, the result is that of `ownership.assign`.
+- A region that is one oversized group stays so until it is regrouped. Topologies from before
+  0.5.0 have such regions, and splitting one moves much of its data.
 - Placing the same members again moves nothing.
 
 See docs/decisions/0002-partitions-in-small-groups.md.
@@ -44,8 +44,6 @@ _ROUNDS_MAX: Final = 4
 class Splitting(Enum):
     """The condition under which a region that is one group is split."""
 
-    NEVER = auto()
-    """Some members run a version that knows no groups, and their changes would merge them again."""
     ON_GROWTH = auto()
     """The region is split if it was too small for two groups before the change."""
     ALWAYS = auto()
@@ -146,9 +144,7 @@ def wider_groups(
 
 
 def _may_split(only: Group, splitting: Splitting, partitions: int, replicas: int) -> bool:
-    if splitting is Splitting.ON_GROWTH:
-        return not _is_divisible(len(only), partitions, replicas)
-    return splitting is Splitting.ALWAYS
+    return splitting is Splitting.ALWAYS or not _is_divisible(len(only), partitions, replicas)
 
 
 def _is_divisible(nodes: int, partitions: int, replicas: int) -> bool:

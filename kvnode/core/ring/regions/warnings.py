@@ -25,8 +25,6 @@ def region_warnings(before: Topology, after: Topology) -> Iterator[str]:
                 f"Keyspace {keyspace.name} has the level {keyspace.consistency}, so its requests "
                 "can wait for another region"
             )
-    yield "Clients before 0.4.0 always use the level global, and can miss local writes"
-    yield "Nodes before 0.4.0 can no longer run in this cluster"
 
 
 def _survived_losses(topology: Topology) -> Iterator[str]:

@@ -36,7 +36,6 @@ def test_ids_of_different_incarnations_are_far_apart() -> None:
         (0b1000, JobName.HANDOFF),
         (0b1010, JobName.ANTI_ENTROPY),
         (0b1101, JobName.SCRUBBING),
-        (0b1111, JobName.SCRUBBING),
     ],
 )
 def test_request_of_a_released_version_is_attributed_to_its_job(label, job):

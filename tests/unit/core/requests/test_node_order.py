@@ -1,4 +1,4 @@
-"""The ranking of replicas, which must stay that of the released versions."""
+"""The ranking of replicas, which must stay that of the previous release."""
 
 from itertools import combinations
 

@@ -188,10 +188,6 @@ def test_upgraded_cluster_stays_one_group_and_moves_the_minimum():
         assert (moved(before, after), len(sizes(after))) == (least, 1)
 
 
-def test_cluster_with_an_older_member_does_not_split():
-    assert sizes(settled(changed(born(5), [add(6)], b"", may_split=False))) == [6]
-
-
 @pytest.mark.parametrize("racks", [1, 3])
 def test_regroup_splits_an_upgraded_cluster_once(racks):
     before = ungrouped(born(12, racks=racks))

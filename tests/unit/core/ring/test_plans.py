@@ -21,7 +21,7 @@ from kvnode.core.ring.member_status import ClusterView, MemberStatus
 from kvnode.core.ring.membership import SteerTransfers, TransferAction
 from kvnode.core.ring.plans import NodePlan, Plan, plan
 from kvnode.core.ring.topology import Consistency, Keyspace, Resolve, Topology
-from tests.support.core.topologies import born, born_in_regions, seen, settled
+from tests.support.core.topologies import born, born_in_regions, changed_in_one_group, seen, settled
 
 GB = 10**9
 
@@ -76,7 +76,7 @@ def test_creating_a_keyspace_moves_nothing() -> None:
 
 
 def test_plan_without_changes_shows_the_remaining_moves() -> None:
-    joining = changed(born(), [SIX], b"", may_split=False)
+    joining = changed_in_one_group(born(), SIX)
     assert plan(joining, [], seen(joining)).copies == 128
 
 
@@ -193,7 +193,7 @@ def test_plan_warns_if_a_lost_members_writes_may_remain_only_on_an_unreachable_n
 
 
 def test_plan_names_unreachable_nodes() -> None:
-    joining = changed(born(), [SIX], b"", may_split=False)
+    joining = changed_in_one_group(born(), SIX)
     warnings = plan(joining, [], seen(joining, away=[6, 1])).warnings
     assert warnings == (
         "n6 is unreachable: its new partitions will wait until it is back",

@@ -9,6 +9,7 @@ from itertools import pairwise
 import pytest
 
 from kvnode.core.jobs.rebalance.steps import due, is_moving
+from kvnode.core.ring import targets
 from kvnode.core.ring.changes import (
     AddNode,
     AlterKeyspace,
@@ -162,20 +163,24 @@ def test_lower_n_is_refused_while_it_would_drop_a_replica_and_keep_a_vacancy():
     assert {frozenset(row) for row in settled(resumed, lower).owner_numbers} == {frozenset((1, 3))}
 
 
-def test_no_owner_moves_into_a_vacancy_until_every_member_is_upgraded():
-    mixed = settled(changed(cluster("abc"), [RemoveNode("n2", lost=True)], b"", may_split=False))
-    assert under_replicated(mixed)
-    assert under_replicated(settled(mixed, SteerTransfers(TransferAction.RESUME))) == []
+def test_resume_fills_a_vacancy_that_a_stored_topology_has_left_open(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(targets, "vacancies_last", lambda goal: goal)
+        stored = settled(cluster("abc"), RemoveNode("n2", lost=True))
+    assert under_replicated(stored)
+    assert under_replicated(settled(stored, SteerTransfers(TransferAction.RESUME))) == []
 
 
-def test_owners_trade_no_positions_until_every_member_is_upgraded():
+def test_regroup_trades_the_positions_that_a_stored_topology_has_left_in_one_rack(monkeypatch):
     before = cluster("abc")
-    mixed = settled(changed(before, [SetNode("n3", rack="a")], b"", may_split=False))
-    assert mixed.owner_numbers == before.owner_numbers
-    checked(mixed, Regroup())
+    with monkeypatch.context() as patch:
+        patch.setattr(targets, "with_racks_first", lambda goal, *_: goal)
+        stored = settled(before, SetNode("n3", rack="a"))
+    assert stored.owner_numbers == before.owner_numbers
+    checked(stored, Regroup())
 
 
-def test_regroup_corrects_the_racks_after_an_older_node_has_cut_the_routes_short(monkeypatch):
+def test_regroup_corrects_the_racks_of_a_stored_topology_whose_routes_were_cut_short(monkeypatch):
     def direct(self, partition):
         lists = self._lists
         return Leg(lists.ordered(lists.goals[partition], lists.read[partition]), is_last=True)

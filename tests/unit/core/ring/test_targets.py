@@ -22,7 +22,7 @@ from kvnode.core.ring.changes import (
 from kvnode.core.ring.membership import MembershipEditor
 from kvnode.core.ring.targets import with_targets
 from kvnode.core.ring.topology import Keyspace, TargetReplicas, Topology, Transfer, TransferStage
-from tests.support.core.topologies import born, copies, moved, seen, settled
+from tests.support.core.topologies import born, changed_in_one_group, copies, moved, seen, settled
 
 pytestmark = pytest.mark.slow
 
@@ -92,7 +92,7 @@ def moving(*, owners: tuple[int, ...], stage: TransferStage) -> Topology:
 
 
 def test_transfer_continues_if_its_pending_replica_is_still_a_target() -> None:
-    filling = changed(born(5), [add(6)], b"", may_split=False)
+    filling = changed_in_one_group(born(5), add(6))
     filling = due(filling, seen(filling)) or filling
     assert len(filling.transfers) == 128
     after = changed(filling, [add(7)], b"")

@@ -18,7 +18,6 @@ def test_feed_keeps_its_first_epoch_until_it_is_turned_off():
     for feed_s, since in ((60, 2), (90, 2), (0, 0), (60, 5)):
         topology = altered(topology, feed_s=feed_s)
         assert topology.keyspace("default").feed_since == since
-        assert topology.v0_4_setting == ("a change feed" if feed_s else None)
 
 
 def test_feed_cannot_be_turned_off_while_expiries_are_announced():

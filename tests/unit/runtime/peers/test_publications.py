@@ -1,4 +1,4 @@
-"""Published messages on peer links: batches, confirmations, lost streams and older releases."""
+"""Published messages on peer links: batches, confirmations and lost streams."""
 
 from __future__ import annotations
 

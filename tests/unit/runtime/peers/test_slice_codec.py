@@ -71,15 +71,6 @@ def test_slice_messages_round_trip() -> None:
     )
 
 
-def test_older_node_decodes_a_slice_request_as_a_keys_request() -> None:
-    requests = peer_pb2.ExchangeAsks()
-    encode_exchange_requests(requests, REQUESTS[1:2])
-    requests.keys[0].ClearField("slice")  # an older node does not know this field
-    assert decode_exchange_requests(requests) == [
-        KeysRequest(TOP, Partition(255), SPAN.start, SPAN.end, 1)
-    ]
-
-
 @pytest.mark.parametrize(
     "bad",
     [

@@ -15,10 +15,10 @@ from kvnode.core.ring.changes import (
 )
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.topology import Keyspace, Topology
-from tests.support.core.topologies import born, seen, settled, steps
+from tests.support.core.topologies import born, changed_in_one_group, seen, settled, steps
 
 GB = 10**9
-JOINING = changed(born(), [AddNode("n6", "a:6")], b"", may_split=False)
+JOINING = changed_in_one_group(born(), AddNode("n6", "a:6"))
 
 
 def filling() -> Topology:

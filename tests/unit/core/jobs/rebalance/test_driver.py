@@ -10,9 +10,9 @@ from kvnode.core.jobs.rebalance.steps import due
 from kvnode.core.ring.changes import AddNode, changed
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.topology import Topology
-from tests.support.core.topologies import born, seen
+from tests.support.core.topologies import born, changed_in_one_group, seen
 
-JOINING = changed(born(), [AddNode("n6", "a:6")], b"", may_split=False)
+JOINING = changed_in_one_group(born(), AddNode("n6", "a:6"))
 
 
 def taken_at(number: int, topology: Topology, view: ClusterView, *, until: int) -> int | None:

@@ -25,10 +25,10 @@ from kvnode.core.ring.changes import (
 )
 from kvnode.core.ring.member_status import ClusterView, MemberStatus
 from kvnode.core.ring.topology import MemberState, TargetReplicas, Topology, TransferStage
-from tests.support.core.topologies import born, seen, steps
+from tests.support.core.topologies import born, changed_in_one_group, seen, steps
 
 SIX = AddNode("n6", "a:6")
-JOINING = changed(born(), [SIX], b"", may_split=False)
+JOINING = changed_in_one_group(born(), SIX)
 """A cluster in which only n6 has partitions to receive."""
 
 

@@ -1,7 +1,5 @@
 """The work of a consumer that is behind, and snapshots that outlast the retention."""
 
-from dataclasses import replace
-
 import pytest
 
 from kvnode.core.constants import PAGE_BYTES
@@ -132,20 +130,3 @@ def test_changes_and_scanned_keys_share_the_bytes_of_a_page():
     cluster.advance(2)
     names = [name for name, _ in values(consumer.page().changes)]
     assert (names[:2], len({*names})) == ([b"a", b"b"], 4)
-
-
-def test_a_member_that_skips_nothing_and_reports_no_time_is_read_with_the_others(monkeypatch):
-    """The second member responds as one of 0.4.0 does."""
-    monkeypatch.setattr(responder, "READ_BLOCKS", 8)
-    cluster, select = feed_cluster(), responder.JournalResponder._select
-
-    def as_released(it, request, response, page, ahead):
-        if it is not cluster[2].node.journal_responder:
-            return select(it, request, response, page, ahead)
-        unaware = replace(ahead, latest={})
-        return select(it, request, response, page, unaware)._replace(reached_time=0)
-
-    monkeypatch.setattr(responder.JournalResponder, "_select", as_released)
-    consumer = Consumer(cluster, limit=3)
-    items = overwrite(cluster, 10, 4)
-    assert sorted({*values(consumer.catch_up())}) == items

@@ -9,7 +9,6 @@ import pytest
 from kvnode.core.base.request_ids import CLIENT_SCAN_TAG, TAG_MASK
 from kvnode.core.constants import PAGE_KEYS_BUSY, PAGE_REST_TIMES, PAGES_MAX, SLICE_BUSY, SLICE_KEYS
 from kvnode.core.keys import StorageKey, decode_key, encode_key, partition_of_key
-from kvnode.core.messages.background import BackgroundResponses, KeysResponse
 from kvnode.core.messages.events import (
     ClientOps,
     ErrorCode,
@@ -109,19 +108,12 @@ def replace_partitions(partitions: int):  # type: ignore[no-untyped-def]
 
 
 @pytest.mark.parametrize("what", [ScanDetail.KEYS, ScanDetail.ITEMS, ScanDetail.RECORDS])
-@pytest.mark.parametrize("is_old", [False, True])
-def test_one_replica_sends_the_data_and_the_others_confirm_it(
-    what: ScanDetail, is_old: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    if is_old:  # An old node always sends the full response.
-        monkeypatch.setattr(
-            "kvnode.core.requests.scan.slices._digest_only", lambda reported: reported
-        )
+def test_one_replica_sends_the_data_and_the_others_confirm_it(what: ScanDetail) -> None:
     cluster = cores()
     listed = scan_all(cluster, EVERY, what=what)
     assert [row.key for row in listed] == sorted(KEYS)
     responses = [response for _, _, response in cluster.sent if isinstance(response, SliceResponse)]
-    assert sum(len(response.keys) for response in responses) == (2 if is_old else 1) * len(KEYS)
+    assert sum(len(response.keys) for response in responses) == len(KEYS)
     assert sum(len(response.records) for response in responses) == (
         what is not ScanDetail.KEYS
     ) * len(KEYS)
@@ -284,25 +276,6 @@ def test_unproven_replica_does_not_count_towards_r() -> None:
     cluster[3].replica.proofs.mark_unproven(range(16))  # type: ignore[arg-type]
     scan_page(cluster, EVERY)
     assert {"unproven", "listed"} == {reply.answer for reply in failure(cluster).replies}
-
-
-def test_node_of_an_older_version_is_recognised_by_its_response_and_reported() -> None:
-    cluster = cores()
-    stall(cluster, 2, 3)
-    scan_page(cluster, EVERY)
-    for _ in range(2):
-        requested = [
-            (to, request)
-            for _, to, request in cluster.sent
-            if to != 1 and isinstance(request, SliceRequest)
-        ]
-        for node, request in requested:
-            keys = KeysResponse(
-                request.id, is_known=True, keys=(), hashes=(), is_last=True, covered=b""
-            )
-            cluster.turn(1, BackgroundResponses(node, (keys,)))
-        cluster.deliver()
-    assert "older version" in failure(cluster).message
 
 
 def test_entries_come_in_order_from_either_end() -> None:

@@ -31,7 +31,7 @@ def test_a_new_keyspace_has_the_replicas_of_the_regions_and_its_level_at_once():
 
 def test_with_one_region_the_level_changes_at_once_and_survives_a_change_of_n():
     now = changed(born(partitions=16), [AlterKeyspace("default", LOCAL)], b"")
-    assert (now.altering, now.v0_4_setting) == ((), "consistency")
+    assert now.altering == ()
     wider = settled(now, AlterKeyspace("default", {"n": 5}))
     assert wider.keyspaces[0].numbers == (5, 3, 3, Consistency.LOCAL)
 
