@@ -34,7 +34,6 @@ from kvnode.core.messages.events import (
     Outcome,
 )
 from kvnode.core.messages.scans import ClientList
-from kvnode.core.ring.features import PeerLevels
 from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Consistency, Keyspace, Resolve, Topology
 from kvnode.core.settings import Limits
@@ -80,7 +79,6 @@ class Validator:
         *,
         cluster_key: bytes,
         now_us: Callable[[], Instant],
-        peer_levels: PeerLevels | None = None,
         number: int = 0,
     ) -> None:
         self._number = number

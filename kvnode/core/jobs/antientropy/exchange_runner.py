@@ -351,6 +351,8 @@ class ExchangeRunner:
         # The next batch of records is requested only once the previous batch is durable.
         request = KeysRequest(0, *wanted, wants_records=True)
         batch: KeysResponse = yield from self._ask(run.begun.peer, request, durable=True)
+        if len(batch.records) != len(batch.keys):
+            raise _Aborted
         keys, check = batch.keys, partial(self._require_valid, run.begun)
         if keys and not (yield from self._copies.store(keys, batch.records, check)):
             raise _Aborted

@@ -371,8 +371,7 @@ def test_unproven_replica_missing_few_keys_is_repaired_without_streaming() -> No
     assert one.background.schedule.progress.repaired == 20
 
 
-def test_peer_that_returns_only_fingerprints_is_compared_key_by_key() -> None:
-    """A 0.1 node ignores the flag that requests whole records."""
+def test_streamed_batch_without_records_ends_the_exchange_and_not_the_job() -> None:
     cluster, one, two = pair(Limits(exchange_keys_per_s=100_000))
     keys = keys_of(0, 300)
     fill(keys, one, two)
@@ -387,9 +386,11 @@ def test_peer_that_returns_only_fingerprints_is_compared_key_by_key() -> None:
     cluster.receive = without_the_flag
     lose(one, P)
     plant(one, keys[0], of(keys[0], "a1"))
+    run(cluster, 5)
+    assert one.background.schedule.copies.records == 0
+    cluster.receive = receive
     run(cluster, 20)
     assert_equal(one, two)
-    assert one.background.schedule.copies.records == 0
 
 
 def test_differing_leaf_ranges_merge_across_leaves_empty_on_both_sides() -> None:
