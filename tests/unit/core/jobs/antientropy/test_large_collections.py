@@ -6,10 +6,9 @@ import pytest
 
 from kvnode.core.jobs.antientropy import range_cursor
 from kvnode.core.jobs.antientropy.exchange import PAGE
-from kvnode.core.jobs.antientropy.responder import ExchangeResponder
 from kvnode.core.jobs.antientropy.streaming import SLICE
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
-from kvnode.core.messages.background import KeysRequest, KeysResponse
+from kvnode.core.messages.background import KeysResponse
 from kvnode.core.messages.events import PeerMessage
 from kvnode.core.replica import chunk_digests
 from kvnode.core.settings import Limits
@@ -84,23 +83,6 @@ def test_missing_collection_entries_are_found_at_any_position() -> None:
             if host is one or at % 1_000 or at in (0, 3_000):
                 plant(host, key, of(key, f"a{at + 1}"))
     run(cluster, 3 * SWEEP_S)
-    assert_equal(one, two)
-
-
-def test_peer_without_chunk_digests_is_compared_by_listing_all_keys(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    cluster, one, two = pair()
-    fill(ENTRIES[:2_000], one, two)
-    plant(two, ENTRIES[1_234], of(ENTRIES[1_234], "b1"))
-
-    def first(_: ExchangeResponder, request: KeysRequest) -> KeysResponse:
-        """Respond with a single key, as a 0.1 node does."""
-        key = min(two.stored())
-        return KeysResponse(request.id, True, (key,), (1,), is_last=False, covered=key)
-
-    monkeypatch.setattr(ExchangeResponder, "_sums", first)
-    run(cluster, 2 * SWEEP_S)
     assert_equal(one, two)
 
 

@@ -220,7 +220,7 @@ def test_state_response_goes_only_to_the_requester() -> None:
     assert list(out.held_peers) == [3]
 
 
-def test_a_replica_refuses_an_older_settler_the_siblings_of_a_version_from_update():
+def test_a_replica_refuses_to_prune_the_siblings_of_a_version_from_update():
     owned = Owned()
     merge_into(owned.owner, record(version("d1", write_id=mergeable_id(bytes(16)))))
     owned.fence = owned.fence._replace(digest=digest(owned.state().record))
