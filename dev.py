@@ -60,6 +60,8 @@ TIERS = {
     "--all": (),
 }
 """The options of `dev.py test`, each with the pytest arguments that select its tests."""
+OLD_DATA = ("-m", "", "tests/cluster/membership/test_old_data.py")
+"""The pytest arguments that test the stored data of every release."""
 COMPILE_TESTS = ("bytecode", *PYTEST, "--collect-only", "-qqq", *TIERS["--quick"])
 """Caches the tests' bytecode in a fresh clone, on a core that is idle while mypy runs."""
 
@@ -256,12 +258,15 @@ def soak(args: list[str]) -> None:
 
 
 def released(args: list[str]) -> None:
-    """Run the latest release's tests, then compare calls; calls: only that; ARGS: pytest ARGS."""
+    """Open each release's data, run the latest's tests, compare calls; or: data, calls, ARGS."""
     setup()
     os.chdir(ROOT)
     if not args:
+        run(*PYTEST, *OLD_DATA)
         run("python", "-m", "tests.released", *PARALLEL)
-    if args[:1] in ([], ["calls"]):
+    if args[:1] == ["data"]:
+        become(*PYTEST, *OLD_DATA, *args[1:])
+    elif args[:1] in ([], ["calls"]):
         become("python", "-m", "tests.released.calls", *args[1:])
     else:
         become("python", "-m", "tests.released", *args)

@@ -185,12 +185,20 @@ def test_a_tier_runs_its_checks_and_its_tests(ending, monkeypatch, capfd, args, 
 @pytest.mark.parametrize(
     ("args", "expected"),
     [
-        ([], [("tests.released", *dev.PARALLEL), ("tests.released.calls",)]),
+        (
+            [],
+            [
+                ("pytest", *dev.OLD_DATA),
+                ("tests.released", *dev.PARALLEL),
+                ("tests.released.calls",),
+            ],
+        ),
+        (["data", "-k", "0.2.0"], [("pytest", *dev.OLD_DATA, "-k", "0.2.0")]),
         (["calls", "--faults", "kill"], [("tests.released.calls", "--faults", "kill")]),
         (["-k", "put"], [("tests.released", "-k", "put")]),
     ],
 )
-def test_the_verb_released_runs_the_old_tests_and_compares_the_calls(monkeypatch, args, expected):
+def test_the_verb_released_checks_old_data_old_tests_and_calls(monkeypatch, args, expected):
     commands = []
     monkeypatch.setattr(dev, "setup", lambda: None)
     monkeypatch.chdir(ROOT)

@@ -21,7 +21,7 @@ from kvproto import kv_pb2 as pb
 from kvproto.formats.parts import Card
 from tests.support.clients.callers import CLUSTER, KV, PASSWORD, Caller, client_of, large_value
 from tests.support.processes.nodes import until, wait_for_topology
-from tests.support.processes.releases import RELEASES, TODAY, unpack
+from tests.support.processes.releases import LATEST, TODAY, unpack
 from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
@@ -202,9 +202,9 @@ def test_a_value_that_only_resembles_a_manifest_is_returned_to_a_user_with_a_pre
         assert db.get("bob:odd") == manifest.encoded()
 
 
-@pytest.mark.parametrize("version", long_except(["0.2.0", "0.3.0", "today"], "today"))
+@pytest.mark.parametrize("version", long_except([LATEST.name, "today"], "today"))
 def test_a_user_with_a_prefix_loads_and_reads_large_values(secured, tmp_path, version):
-    tree = TODAY if version == "today" else unpack(RELEASES[version], tmp_path / "release")
+    tree = TODAY if version == "today" else unpack(LATEST, tmp_path / "release")
     files, data = tmp_path / "files", random.Random(0).randbytes(1_500_000)
     files.mkdir()
     (files / version).write_bytes(data)

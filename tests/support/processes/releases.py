@@ -6,6 +6,7 @@ A release is unpacked from the repository's history and runs with today's packag
 from __future__ import annotations
 
 import io
+import random
 import subprocess
 import sys
 import zipfile
@@ -25,23 +26,31 @@ class Release(NamedTuple):
     commit: str
     reports: str
     """The version that its nodes show in `kvnode status`."""
-    kinds: tuple[str, ...]
-    """The kinds of data that it can store: see tests/support/processes/upgrade_client.py."""
+    additions: tuple[str, ...] = ()
+    """The kinds of data that it was the first to store: see upgrade_client.py."""
+
+    def is_at_least(self, name: str) -> bool:
+        """Return whether this is the release `name`, or a later one."""
+        return [*RELEASES].index(self.name) >= [*RELEASES].index(name)
+
+    @property
+    def kinds(self) -> list[str]:
+        """All kinds of data that it can store."""
+        earlier = [each for each in RELEASES.values() if self.is_at_least(each.name)]
+        return [kind for each in earlier for kind in each.additions]
 
 
-_FIRST_KINDS = ("values", "large_values", "ttls", "siblings")
-_SECOND_KINDS = (*_FIRST_KINDS, "collections", "counters", "touches", "keyspaces")
 RELEASES = {
     release.name: release
     for release in (
-        Release("0.1.0", "5b1ec03", "0.1.0", _FIRST_KINDS),
-        Release("0.2.0", "73af1737", "0.1.0", _SECOND_KINDS),
-        Release("0.3.0", "614f81c6", "0.3.0", (*_SECOND_KINDS, "conditionals", "typed_keys")),
-        Release("0.4.0", "bdb11db7", "0.4.0", (*_SECOND_KINDS, "conditionals", "typed_keys")),
-        Release("0.5.0", "f36206de", "0.5.0", (*_SECOND_KINDS, "conditionals", "typed_keys")),
-        Release("0.6.0", "e3bd5900", "0.6.0", (*_SECOND_KINDS, "conditionals", "typed_keys")),
-        Release("0.7.0", "ba893165", "0.7.0", (*_SECOND_KINDS, "conditionals", "typed_keys")),
-        Release("0.8.0", "9dce71d9", "0.8.0", (*_SECOND_KINDS, "conditionals", "typed_keys")),
+        Release("0.1.0", "5b1ec03", "0.1.0", ("values", "large_values", "ttls", "siblings")),
+        Release("0.2.0", "73af1737", "0.1.0", ("collections", "counters", "touches", "keyspaces")),
+        Release("0.3.0", "614f81c6", "0.3.0", ("conditionals", "typed_keys", "locks")),
+        Release("0.4.0", "bdb11db7", "0.4.0", ("feeds", "size_limits")),
+        Release("0.5.0", "f36206de", "0.5.0"),
+        Release("0.6.0", "e3bd5900", "0.6.0"),
+        Release("0.7.0", "ba893165", "0.7.0"),
+        Release("0.8.0", "9dce71d9", "0.8.0", ("fractions",)),
     )
 }
 *_, LATEST = RELEASES.values()
@@ -77,6 +86,29 @@ class Tree(NamedTuple):
 
 
 TODAY = Tree(ROOT)
+
+
+def run(command: Sequence[str], cwd: Path | None = None) -> str:
+    """Run a command that must succeed, and return its standard output."""
+    done = subprocess.run(
+        command,
+        cwd=cwd,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def make_files(directory: Path) -> Path:
+    """Create files for `kvnode load`, one of which is large enough to be stored in parts."""
+    directory.mkdir()
+    (directory / "small.txt").write_text("small")
+    (directory / "parts.bin").write_bytes(random.Random(0).randbytes(2_500_000))
+    return directory
 
 
 def tree_of(command: Sequence[str]) -> Path | None:
