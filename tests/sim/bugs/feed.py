@@ -86,8 +86,8 @@ def _store_id_is_kept():
     """A node that has once lost its store takes another store id at every start."""
     known_agreement = startup._known_agreement
 
-    def broken(engine, topology, number, incarnation, levels):
-        proposer = known_agreement(engine, topology, number, incarnation, levels)
+    def broken(engine, topology, number, incarnation):
+        proposer = known_agreement(engine, topology, number, incarnation)
         if proposer.voter.store_id:
             proposer.reset(incarnation, batch := WriteBatch())
             engine.write(batch)
