@@ -6,7 +6,7 @@ grows without limit. Nodes have limits of their own, which are set in cluster.to
 
 from __future__ import annotations
 
-from dataclasses import InitVar, dataclass
+from dataclasses import dataclass
 
 MIB = 1 << 20
 
@@ -31,11 +31,6 @@ class Bounds:
     Attributes:
         large_bytes: The largest value that a read assembles from its parts. Use `get_pieces` for
             larger ones.
-        key_bytes: Accepted for compatibility, and ignored.
-        keyspace_bytes: Accepted for compatibility, and ignored.
-        value_bytes: Accepted for compatibility, and ignored.
-        timeout_s: Accepted for compatibility, and ignored.
-        ttl_s: Accepted for compatibility, and ignored.
         operations_in_flight: The maximum number of outstanding operations. Further ones raise
             `Overloaded` at once.
         bytes_in_flight: The maximum size of the keys and values of outstanding operations. Further
@@ -132,11 +127,6 @@ class Bounds:
     """
 
     large_bytes: int = 256 * MIB
-    key_bytes: InitVar[int] = KEY_BYTES
-    keyspace_bytes: InitVar[int] = KEYSPACE_BYTES
-    value_bytes: InitVar[int] = VALUE_BYTES
-    timeout_s: InitVar[float] = TIMEOUT_S
-    ttl_s: InitVar[float] = TTL_S
     operations_in_flight: int = 32_768
     bytes_in_flight: int = 256 * MIB
     queue_ms: float = 1_000.0

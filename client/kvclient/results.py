@@ -193,11 +193,6 @@ class WriteResult:
     is_weak: bool = False
 
 
-# A result that was pickled before 0.6.0 lacks `is_weak`, so the constructor supplies its default.
-# Early versions of Python 3.11 would replace a `__setstate__` in the class's body.
-WriteResult.__setstate__ = lambda self, state: self.__init__(*state)  # type: ignore[attr-defined]
-
-
 @dataclass(frozen=True, slots=True)
 class Status:
     """The status that one node reports.

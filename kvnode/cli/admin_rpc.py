@@ -3,23 +3,28 @@
 Dead or unresponsive nodes delay a command by one short timeout in total, and the result never
 depends on any single node. The requests bypass the client, because it would route around the
 failures that these commands are meant to show.
+
+Every request follows a GetStatus, so that a node that is too old receives nothing else.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterable
+from functools import partial
 from typing import Protocol, TypeVar
 
 from kvnode.cli.errors import CommandError
 from kvnode.core.settings import Limits
 from kvproto import kv_pb2
 from kvproto.policy.fan_out import wait_unless_down
+from kvproto.policy.node_versions import NodeTooOld, require_supported
 from kvproto.transport.status import Code, Status, StreamEnded, is_denial, login_failure
 from kvproto.transport.stream import call_unary
 from kvproto.transport.tls import TLS, usual
 
 TIMEOUT_S = 1.0
+_GET_STATUS = "/kvnode.v1.Cluster/GetStatus"
 _OTHER_NAMES_S = 2.0
 """How long the other nodes' lookups are awaited if one response is enough, and has arrived."""
 
@@ -29,6 +34,10 @@ time.
 """
 REFUSED = "refused"
 """The result of a call to an address at which nothing listens."""
+
+
+class OldNodeError(CommandError):
+    """A node runs a version that this command does not support."""
 
 
 class _Message(Protocol):
@@ -69,6 +78,7 @@ def call_all(
     Raises:
         CommandError: No call succeeded and a node rejected the credentials or denied the request,
             or a local certificate file is unusable.
+        OldNodeError: A node is too old.
     """
     path, data = f"/kvnode.v1.Cluster/{method}", request.SerializeToString()
     credentials, rejections = tls or usual(), list[CommandError]()
@@ -78,13 +88,17 @@ def call_all(
         except (OSError, ValueError) as error:
             raise CommandError(str(error)) from error
 
+    send = partial(call_unary, timeout_s=timeout_s, tls=credentials, cluster_id=cluster_id)
+    too_old: list[str] = []
+
     async def call_one(address: str) -> _Answer | str:
         try:
-            return parse(
-                await call_unary(
-                    address, path, data, timeout_s=timeout_s, tls=credentials, cluster_id=cluster_id
-                )
-            )
+            status = await send(address, _GET_STATUS, b"")
+            require_supported(kv_pb2.Status.FromString(status), address)
+            return parse(status if path == _GET_STATUS else await send(address, path, data))
+        except NodeTooOld as error:
+            too_old.append(str(error))
+            return str(error)
         except StreamEnded as ended:
             if ended.status.code is Code.UNAUTHENTICATED:
                 text = login_failure(address, ended.status)
@@ -110,6 +124,8 @@ def call_all(
         return {at: TIMED_OUT if call.cancelled() else call.result() for at, call in calls.items()}
 
     answers = asyncio.run(call_each())
+    if too_old:
+        raise OldNodeError(min(too_old))
     if rejections and all(isinstance(answer, str) for answer in answers.values()):
         raise rejections[0]
     return answers
@@ -141,9 +157,7 @@ def statuses(
 
 
 def limits(addresses: Iterable[str], *, tls: TLS | None = None) -> list[Limits]:
-    """Return the `[limits]` settings of each node that answers. Releases before 0.3.0 report the
-    defaults.
-    """
+    """Return the `[limits]` settings of each node that answers."""
     answers = statuses(addresses, tls=tls, skips_down=True).values()
     return [Limits.from_overrides(one.limits) for one in answers if not isinstance(one, str)]
 

@@ -180,7 +180,7 @@ class _FlagEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Flag.ValueType],
     PUT_EXPLICIT: _Flag.ValueType  # 4
     """The application supplied `context`."""
     IN_COLLECTION: _Flag.ValueType  # 8
-    """The key is in a collection. Nodes without collections refuse this flag."""
+    """The key is in a collection."""
     PUT_INCREMENT: _Flag.ValueType  # 16
     """The put is a counter increment. `value` is the total that this writer has added to the counter so far, in decimal
     digits. `write_id` is the 8-byte writer id, followed by a number that increases with each of the writer's
@@ -209,7 +209,7 @@ PUT_DELETE: Flag.ValueType  # 2
 PUT_EXPLICIT: Flag.ValueType  # 4
 """The application supplied `context`."""
 IN_COLLECTION: Flag.ValueType  # 8
-"""The key is in a collection. Nodes without collections refuse this flag."""
+"""The key is in a collection."""
 PUT_INCREMENT: Flag.ValueType  # 16
 """The put is a counter increment. `value` is the total that this writer has added to the counter so far, in decimal
 digits. `write_id` is the 8-byte writer id, followed by a number that increases with each of the writer's
@@ -581,7 +581,7 @@ class PutResponse(_message.Message):
     context: _builtins.bytes
     timestamp: _builtins.int
     weak: _builtins.bool
-    """The quorum needed a fallback node, or a replica that is catching up. Unset before 0.6.0."""
+    """The quorum needed a fallback node, or a replica that is catching up."""
     @_builtins.property
     def acked_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The ids of the nodes that acknowledged the write."""
@@ -683,7 +683,7 @@ class ListRequest(_message.Message):
     """Lists only: the intended cluster. A node of another cluster responds with UNAVAILABLE. Empty means any cluster."""
     with_entries: _builtins.bool
     """With LIST_COLLECTIONS: return the entries of the collections as items, each with its `collection`, instead of
-    their names. A node of 0.2.0 ignores this and returns names, which have no `collection`.
+    their names.
     """
     consistency: _builtins.str
     """As in GetRequest."""
@@ -753,8 +753,8 @@ class ListResponse(_message.Message):
     id: _builtins.int
     """Lists only: the id of the request."""
     in_token_range: _builtins.bool
-    """Whether the node applied `first_token` and `end_token`. Nodes before 0.5.0 ignore them. While a cluster has such a
-    node, the others ignore a range that begins at token 0, so that the client does not divide its scan.
+    """Whether the node applied `first_token` and `end_token`. Clients of 0.8.0 read this. A node of 0.8.0 that has a peer
+    older than 0.5.0 ignores a range that begins at token 0.
     """
     ends_token_range: _builtins.bool
     """The page has reached `end_token`. Its `next` continues the scan from there."""
@@ -1110,7 +1110,7 @@ class RestoreResponse(_message.Message):
     """The number of keys that were skipped because they have expired."""
     @_builtins.property
     def restored(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
-        """For each of `missing.entries`. Nodes before 0.6.0 leave it empty, and write nothing."""
+        """For each of `missing.entries`."""
 
     def __init__(
         self,
@@ -1471,9 +1471,7 @@ class PipelineRequest(_message.Message):
     @_builtins.property
     def puts(self) -> Global___Puts: ...
     @_builtins.property
-    def digests(self) -> Global___Digests:
-        """Only for nodes that set `node` in their responses."""
-
+    def digests(self) -> Global___Digests: ...
     @_builtins.property
     def trace_state(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
         """The W3C tracestate of the operations in `trace`, by operation id."""
@@ -1602,7 +1600,7 @@ class Gets(_message.Message):
 
     @_builtins.property
     def peeks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Not a column: the ids of the gets that do not count as a use of their key for eviction. Nodes up to 0.4.0 ignore it."""
+        """Not a column: the ids of the gets that do not count as a use of their key for eviction."""
 
     def __init__(
         self,
@@ -1685,7 +1683,7 @@ class Puts(_message.Message):
     @_builtins.property
     def generation(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Keyspace.life + 1 of the keyspace that the write is meant for; 0: whichever has the name. If the keyspace has been
-        dropped and created again, the write fails with UNKNOWN_KEYSPACE. Nodes up to 0.2.0 ignore this column.
+        dropped and created again, the write fails with UNKNOWN_KEYSPACE.
         """
 
     @_builtins.property
@@ -1695,7 +1693,7 @@ class Puts(_message.Message):
     @_builtins.property
     def clock_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For a write with a TTL: the time at sending, on the clock from which the client has computed the expiry. If the
-        node's time differs, it corrects the expiry. 0 keeps the expiry. Nodes before 0.6.0 ignore this column.
+        node's time differs, it corrects the expiry. 0 keeps the expiry.
         """
 
     def __init__(
@@ -1757,7 +1755,7 @@ class PipelineResponse(_message.Message):
     wall_ms: _builtins.int
     """The node's physical time when the frame was sent. Clients follow this clock."""
     node: _builtins.int
-    """The node's member number. If it is set, the node accepts digest requests."""
+    """The node's member number."""
     @_builtins.property
     def gets(self) -> Global___GetResults: ...
     @_builtins.property
@@ -2146,7 +2144,7 @@ class Failure(_message.Message):
     """After an uncertain write by KV.Conditional: send the request again with these two, to any node, to get its verdict."""
     timestamp: _builtins.int
     reason: _builtins.str
-    """The specific cause, such as "wrong_type", or "other". Compare this instead of `message`. Not sent before 0.6.0."""
+    """The specific cause, such as "wrong_type", or "other". Compare this instead of `message`."""
     @_builtins.property
     def replies(self) -> _containers.RepeatedCompositeFieldContainer[Global___Reply]: ...
     def __init__(
@@ -2244,16 +2242,14 @@ class CommandsRequest(_message.Message):
     epoch: _builtins.int
     """As in ListRequest."""
     r: _builtins.int
-    """Nodes before 0.7.0 ignore the fields below. Their responses have no `wall_ms`.
-    Replaces the keyspace's r.
-    """
+    """Replaces the keyspace's r."""
     ttl_ms: _builtins.int
     """The TTL that a write of members gives its key, before any member is written. Set at most one of the two. As in a put,
     the largest `expires_ms` means no expiry.
     """
     expires_ms: _builtins.int
     keep_ttl: _builtins.bool
-    """That TTL applies only to a key that has no expiry. A node ignores this unless its responses have `keeps_ttls`."""
+    """That TTL applies only to a key that has no expiry."""
     until: _builtins.int
     """A hybrid timestamp in the node's time (see `CommandsResponse.hlc`). The request is refused if it arrives later. This
     also moves the end of all running attempts of the stream up to `until`, which a request without commands can do too.
@@ -2329,7 +2325,7 @@ class Attempt(_message.Message):
     """With `call_id`: a hybrid timestamp from before the first attempt."""
     increment_id: _builtins.bytes
     """For HINCRBY: the writer's id and sequence number, and the sum of its increments of the field including this one.
-    HINCRBYFLOAT takes the id alone, if the responses have `recognises_takes`. Without an id, it is a conditional write.
+    HINCRBYFLOAT takes the id alone. Without an id, it is a conditional write.
     """
     total: _builtins.int
     failed_at: _builtins.int
@@ -2439,9 +2435,8 @@ class CommandsResponse(_message.Message):
     For a member of a sorted set, the value is its score as a hexadecimal float, such as 0x1.8000000000000p+1.
     """
     recognises_takes: _builtins.bool
-    """Whether a move, and the pop of a set or a sorted set, can have a call id. The greeting's response has it too."""
+    """These two are always set, and are sent only because clients of 0.8.0 read them."""
     keeps_ttls: _builtins.bool
-    """Whether the node knows `keep_ttl`, and applies a request's TTL in PFADD, PFMERGE and ZREMRANGEBYSCORE. Set from 0.8.0 on."""
     @_builtins.property
     def replies(self) -> _containers.RepeatedCompositeFieldContainer[Global___CommandReply]:
         """One for each command, with at most 48 MiB in all."""
@@ -2634,7 +2629,7 @@ class Topology(_message.Message):
     paused: _builtins.bool
     """Rebalancing is paused: no further partition starts to move."""
     conditional_writes: _builtins.bool
-    """Conditional writes are in use, so every member must run 0.3.0 or later."""
+    """Conditional writes are in use."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
@@ -2964,7 +2959,7 @@ class Keyspace(_message.Message):
     flushed: _builtins.bool
     """The keyspace has been flushed, so its earlier lives are obsolete."""
     skip_isolation: _builtins.bool
-    """The setting isolate_commands is false, so every member must run 0.4.0 or later."""
+    """The setting isolate_commands is false."""
     feed_s: _builtins.int
     """The retention of the change feed in seconds. 0 if there is no feed."""
     feed_since: _builtins.int
@@ -3160,11 +3155,11 @@ class Status(_message.Message):
     disk_days_left: _builtins.float
     """Until puts are refused, at the recent rate. Unset unless the disk is filling."""
     reserve_bytes: _builtins.int
-    """The node refuses puts while `free_bytes` is below this. 0 before 0.5.0."""
+    """The node refuses puts while `free_bytes` is below this."""
     why_not_ready: _builtins.str
-    """The reason that /ready gives. Empty if the node is ready, and before 0.6.0."""
+    """The reason that /ready gives. Empty if the node is ready."""
     reclaimable_bytes: _builtins.int
-    """About how much of `bytes` a compaction would free. 0 before 0.7.0."""
+    """About how much of `bytes` a compaction would free."""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerStatus]: ...
     @_builtins.property
@@ -3173,7 +3168,7 @@ class Status(_message.Message):
 
     @_builtins.property
     def limits(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
-        """Its [limits] that differ from the defaults. Empty before 0.3.0."""
+        """Its [limits] that differ from the defaults."""
 
     @_builtins.property
     def keyspaces(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyspaceUsage]:
@@ -3185,24 +3180,22 @@ class Status(_message.Message):
 
     @_builtins.property
     def configured(self) -> Global___Member:
-        """The region and rack that the node's cluster.toml gives it, each empty if the file leaves it open. Unset before 0.5.0."""
+        """The region and rack that the node's cluster.toml gives it, each empty if the file leaves it open."""
 
     @_builtins.property
     def ailments(self) -> _containers.RepeatedCompositeFieldContainer[Global___Ailment]:
-        """What is wrong with the node, apart from `why`. Empty before 0.5.0."""
+        """What is wrong with the node, apart from `why`."""
 
     @_builtins.property
     def unproven(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The partitions that `unproven_partitions` counts. Empty before 0.5.0."""
+        """The partitions that `unproven_partitions` counts."""
 
     @_builtins.property
     def scrub(self) -> Global___ScrubStatus:
-        """Unset if the scrub is disabled, and before 0.7.0."""
+        """Unset if the scrub is disabled."""
 
     @_builtins.property
-    def losses(self) -> _containers.RepeatedCompositeFieldContainer[Global___Loss]:
-        """Empty before 0.7.0."""
-
+    def losses(self) -> _containers.RepeatedCompositeFieldContainer[Global___Loss]: ...
     def __init__(
         self,
         *,
@@ -3679,7 +3672,7 @@ class HintLedger(_message.Message):
     refused: _builtins.int
     """Hints that were refused for lack of space."""
     newest_ms: _builtins.int
-    """As `oldest_ms`, for the newest pending hint. 0 before 0.6.0."""
+    """As `oldest_ms`, for the newest pending hint."""
     @_builtins.property
     def dropped(self) -> _containers.RepeatedCompositeFieldContainer[Global___HintsDropped]: ...
     def __init__(
@@ -3769,7 +3762,7 @@ class Convergence(_message.Message):
     exchanges: _builtins.int
     """The anti-entropy exchanges in progress."""
     incarnation: _builtins.int
-    """As in Status. This field and the following ones are not set before 0.6.0."""
+    """As in Status."""
     now_us: _builtins.int
     """The monotonic time of the node's process."""
     @_builtins.property
@@ -4050,7 +4043,7 @@ class Repair(_message.Message):
     ended_ms: _builtins.int
     """0 while the repair is running."""
     why_blocked: _builtins.str
-    """Why the node cannot compare replicas now, such as a stalled disk. Empty before 0.5.0."""
+    """Why the node cannot compare replicas now, such as a stalled disk."""
     @_builtins.property
     def lines(self) -> _containers.RepeatedCompositeFieldContainer[Global___RepairLine]: ...
     def __init__(
@@ -4360,7 +4353,7 @@ Global___Change: _TypeAlias = Change  # noqa: Y015
 
 @_typing.final
 class Regrouping(_message.Message):
-    """Splits each region whose nodes all share partitions into small groups. Needs 0.5.0 on every node."""
+    """Splits each region whose nodes all share partitions into small groups."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -4711,9 +4704,7 @@ Global___KeyspaceSettings: _TypeAlias = KeyspaceSettings  # noqa: Y015
 
 @_typing.final
 class KeyspaceIsolation(_message.Message):
-    """This setting is a change of its own, because a node before 0.4.0 refuses a request with an unknown
-    change, but would ignore an unknown field of KeyspaceSettings.
-    """
+    """Sets a keyspace's `isolate_commands`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

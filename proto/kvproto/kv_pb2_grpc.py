@@ -137,7 +137,7 @@ class KVServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Conditional(self, request, context):
-        """A linearizable read or a conditional write of one key. Nodes up to 0.2.0 respond with UNIMPLEMENTED.
+        """A linearizable read or a conditional write of one key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -157,7 +157,7 @@ class KVServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Changes(self, request, context):
-        """Reads one page of a keyspace's change feed. Nodes up to 0.3.0 respond with UNIMPLEMENTED.
+        """Reads one page of a keyspace's change feed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -184,7 +184,7 @@ class KVServicer:
 
     def Commands(self, request_iterator, context):
         """Runs Redis data commands, which is how hashes, sets, sorted sets, lists, streams and HyperLogLogs are used. The
-        requests of a stream run concurrently. Nodes up to 0.2.0 respond with UNIMPLEMENTED.
+        requests of a stream run concurrently.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -773,7 +773,7 @@ class ClusterServicer:
         raise NotImplementedError('Method not implemented!')
 
     def StartCompaction(self, request, context):
-        """Reclaims the disk space of this node's deleted and overwritten data, in the background. Since 0.7.0.
+        """Reclaims the disk space of this node's deleted and overwritten data, in the background.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -786,7 +786,7 @@ class ClusterServicer:
         raise NotImplementedError('Method not implemented!')
 
     def AcceptLoss(self, request, context):
-        """Lets this node report keys as absent again in the ranges of `Status.losses`. Since 0.7.0.
+        """Lets this node report keys as absent again in the ranges of `Status.losses`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -51,19 +51,19 @@ class KVStub:
     Increment: _grpc.UnaryUnaryMultiCallable[_kv_pb2.IncrementRequest, _kv_pb2.IncrementResponse]
     Touch: _grpc.UnaryUnaryMultiCallable[_kv_pb2.TouchRequest, _kv_pb2.TouchResponse]
     Conditional: _grpc.UnaryUnaryMultiCallable[_kv_pb2.ConditionalRequest, _kv_pb2.ConditionalResponse]
-    """A linearizable read or a conditional write of one key. Nodes up to 0.2.0 respond with UNIMPLEMENTED."""
+    """A linearizable read or a conditional write of one key."""
     List: _grpc.UnaryUnaryMultiCallable[_kv_pb2.ListRequest, _kv_pb2.ListResponse]
     Lists: _grpc.StreamStreamMultiCallable[_kv_pb2.ListRequest, _kv_pb2.ListResponse]
     """The same as List, for many pages on one long-lived stream."""
     Changes: _grpc.UnaryUnaryMultiCallable[_kv_pb2.ChangesRequest, _kv_pb2.ChangesResponse]
-    """Reads one page of a keyspace's change feed. Nodes up to 0.3.0 respond with UNIMPLEMENTED."""
+    """Reads one page of a keyspace's change feed."""
     ChangePages: _grpc.StreamStreamMultiCallable[_kv_pb2.ChangesRequest, _kv_pb2.ChangesResponse]
     """The same as Changes, for many pages on one long-lived stream. Each request gets one response."""
     Restore: _grpc.UnaryUnaryMultiCallable[_kv_pb2.RestoreRequest, _kv_pb2.RestoreResponse]
     Pipeline: _grpc.StreamStreamMultiCallable[_kv_pb2.PipelineRequest, _kv_pb2.PipelineResponse]
     Commands: _grpc.StreamStreamMultiCallable[_kv_pb2.CommandsRequest, _kv_pb2.CommandsResponse]
     """Runs Redis data commands, which is how hashes, sets, sorted sets, lists, streams and HyperLogLogs are used. The
-    requests of a stream run concurrently. Nodes up to 0.2.0 respond with UNIMPLEMENTED.
+    requests of a stream run concurrently.
     """
 
 @_typing.type_check_only
@@ -77,19 +77,19 @@ class KVAsyncStub(KVStub):
     Increment: _aio.UnaryUnaryMultiCallable[_kv_pb2.IncrementRequest, _kv_pb2.IncrementResponse]  # type: ignore[assignment]
     Touch: _aio.UnaryUnaryMultiCallable[_kv_pb2.TouchRequest, _kv_pb2.TouchResponse]  # type: ignore[assignment]
     Conditional: _aio.UnaryUnaryMultiCallable[_kv_pb2.ConditionalRequest, _kv_pb2.ConditionalResponse]  # type: ignore[assignment]
-    """A linearizable read or a conditional write of one key. Nodes up to 0.2.0 respond with UNIMPLEMENTED."""
+    """A linearizable read or a conditional write of one key."""
     List: _aio.UnaryUnaryMultiCallable[_kv_pb2.ListRequest, _kv_pb2.ListResponse]  # type: ignore[assignment]
     Lists: _aio.StreamStreamMultiCallable[_kv_pb2.ListRequest, _kv_pb2.ListResponse]  # type: ignore[assignment]
     """The same as List, for many pages on one long-lived stream."""
     Changes: _aio.UnaryUnaryMultiCallable[_kv_pb2.ChangesRequest, _kv_pb2.ChangesResponse]  # type: ignore[assignment]
-    """Reads one page of a keyspace's change feed. Nodes up to 0.3.0 respond with UNIMPLEMENTED."""
+    """Reads one page of a keyspace's change feed."""
     ChangePages: _aio.StreamStreamMultiCallable[_kv_pb2.ChangesRequest, _kv_pb2.ChangesResponse]  # type: ignore[assignment]
     """The same as Changes, for many pages on one long-lived stream. Each request gets one response."""
     Restore: _aio.UnaryUnaryMultiCallable[_kv_pb2.RestoreRequest, _kv_pb2.RestoreResponse]  # type: ignore[assignment]
     Pipeline: _aio.StreamStreamMultiCallable[_kv_pb2.PipelineRequest, _kv_pb2.PipelineResponse]  # type: ignore[assignment]
     Commands: _aio.StreamStreamMultiCallable[_kv_pb2.CommandsRequest, _kv_pb2.CommandsResponse]  # type: ignore[assignment]
     """Runs Redis data commands, which is how hashes, sets, sorted sets, lists, streams and HyperLogLogs are used. The
-    requests of a stream run concurrently. Nodes up to 0.2.0 respond with UNIMPLEMENTED.
+    requests of a stream run concurrently.
     """
 
 class KVServicer(metaclass=_abc_1.ABCMeta):
@@ -136,7 +136,7 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.ConditionalRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.ConditionalResponse, _abc.Awaitable[_kv_pb2.ConditionalResponse]]:
-        """A linearizable read or a conditional write of one key. Nodes up to 0.2.0 respond with UNIMPLEMENTED."""
+        """A linearizable read or a conditional write of one key."""
 
     @_abc_1.abstractmethod
     def List(
@@ -159,7 +159,7 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.ChangesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.ChangesResponse, _abc.Awaitable[_kv_pb2.ChangesResponse]]:
-        """Reads one page of a keyspace's change feed. Nodes up to 0.3.0 respond with UNIMPLEMENTED."""
+        """Reads one page of a keyspace's change feed."""
 
     @_abc_1.abstractmethod
     def ChangePages(
@@ -190,7 +190,7 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_kv_pb2.CommandsResponse], _abc.AsyncIterator[_kv_pb2.CommandsResponse]]:
         """Runs Redis data commands, which is how hashes, sets, sorted sets, lists, streams and HyperLogLogs are used. The
-        requests of a stream run concurrently. Nodes up to 0.2.0 respond with UNIMPLEMENTED.
+        requests of a stream run concurrently.
         """
 
 def add_KVServicer_to_server(servicer: KVServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
@@ -212,10 +212,10 @@ class ClusterStub:
     GetRepair: _grpc.UnaryUnaryMultiCallable[_kv_pb2.GetRepairRequest, _kv_pb2.Repair]
     CancelRepair: _grpc.UnaryUnaryMultiCallable[_kv_pb2.CancelRepairRequest, _kv_pb2.Repair]
     StartCompaction: _grpc.UnaryUnaryMultiCallable[_kv_pb2.StartCompactionRequest, _kv_pb2.Compaction]
-    """Reclaims the disk space of this node's deleted and overwritten data, in the background. Since 0.7.0."""
+    """Reclaims the disk space of this node's deleted and overwritten data, in the background."""
     GetCompaction: _grpc.UnaryUnaryMultiCallable[_kv_pb2.GetCompactionRequest, _kv_pb2.Compaction]
     AcceptLoss: _grpc.UnaryUnaryMultiCallable[_kv_pb2.AcceptLossRequest, _kv_pb2.Status]
-    """Lets this node report keys as absent again in the ranges of `Status.losses`. Since 0.7.0."""
+    """Lets this node report keys as absent again in the ranges of `Status.losses`."""
     WhyNotReaped: _grpc.UnaryUnaryMultiCallable[_kv_pb2.WhyNotReapedRequest, _kv_pb2.WhyNotReapedResponse]
     ChangeTopology: _grpc.UnaryUnaryMultiCallable[_kv_pb2.ChangeTopologyRequest, _kv_pb2.ChangeTopologyResponse]
     PlanTopology: _grpc.UnaryUnaryMultiCallable[_kv_pb2.ChangeTopologyRequest, _kv_pb2.TopologyPlan]
@@ -236,10 +236,10 @@ class ClusterAsyncStub(ClusterStub):
     GetRepair: _aio.UnaryUnaryMultiCallable[_kv_pb2.GetRepairRequest, _kv_pb2.Repair]  # type: ignore[assignment]
     CancelRepair: _aio.UnaryUnaryMultiCallable[_kv_pb2.CancelRepairRequest, _kv_pb2.Repair]  # type: ignore[assignment]
     StartCompaction: _aio.UnaryUnaryMultiCallable[_kv_pb2.StartCompactionRequest, _kv_pb2.Compaction]  # type: ignore[assignment]
-    """Reclaims the disk space of this node's deleted and overwritten data, in the background. Since 0.7.0."""
+    """Reclaims the disk space of this node's deleted and overwritten data, in the background."""
     GetCompaction: _aio.UnaryUnaryMultiCallable[_kv_pb2.GetCompactionRequest, _kv_pb2.Compaction]  # type: ignore[assignment]
     AcceptLoss: _aio.UnaryUnaryMultiCallable[_kv_pb2.AcceptLossRequest, _kv_pb2.Status]  # type: ignore[assignment]
-    """Lets this node report keys as absent again in the ranges of `Status.losses`. Since 0.7.0."""
+    """Lets this node report keys as absent again in the ranges of `Status.losses`."""
     WhyNotReaped: _aio.UnaryUnaryMultiCallable[_kv_pb2.WhyNotReapedRequest, _kv_pb2.WhyNotReapedResponse]  # type: ignore[assignment]
     ChangeTopology: _aio.UnaryUnaryMultiCallable[_kv_pb2.ChangeTopologyRequest, _kv_pb2.ChangeTopologyResponse]  # type: ignore[assignment]
     PlanTopology: _aio.UnaryUnaryMultiCallable[_kv_pb2.ChangeTopologyRequest, _kv_pb2.TopologyPlan]  # type: ignore[assignment]
@@ -317,7 +317,7 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.StartCompactionRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.Compaction, _abc.Awaitable[_kv_pb2.Compaction]]:
-        """Reclaims the disk space of this node's deleted and overwritten data, in the background. Since 0.7.0."""
+        """Reclaims the disk space of this node's deleted and overwritten data, in the background."""
 
     @_abc_1.abstractmethod
     def GetCompaction(
@@ -332,7 +332,7 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.AcceptLossRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.Status, _abc.Awaitable[_kv_pb2.Status]]:
-        """Lets this node report keys as absent again in the ranges of `Status.losses`. Since 0.7.0."""
+        """Lets this node report keys as absent again in the ranges of `Status.losses`."""
 
     @_abc_1.abstractmethod
     def WhyNotReaped(

@@ -66,7 +66,7 @@ def creation(
         raise InvalidRequest(
             f"keyspace name {name!r} begins or ends with whitespace; did you mean {name.strip()!r}?"
         )
-    # The defaults are not sent, so that nodes before 0.4.0 accept the request.
+    # A setting that has its default needs no change of its own.
     isolation = [] if isolate_commands is True else _isolation(name, wanted=isolate_commands)
     reporting = _feed(name, _whole_seconds("feed", feed) or None, None if flags == "" else flags)
     policy = _word("evict", evict)

@@ -9,13 +9,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from kvclient._admin.transfers import Transfers, transfers_of
-from kvclient._transport.topology_change import (
-    OLD,
-    call_any_node,
-    format_replies,
-    upgrade_needed,
-    with_node_ids,
-)
+from kvclient._transport.topology_change import call_any_node, format_replies, with_node_ids
 from kvclient.errors import InvalidRequest, Unavailable, with_reason
 from kvproto import kv_pb2 as pb
 from kvproto.text.change_syntax import AND, read_changes
@@ -109,8 +103,6 @@ async def request_plan(
         except StreamEnded as ended:
             if ended.status.code in _REFUSALS:
                 return with_reason(InvalidRequest(ended.status.details), ended.status.reason)
-            if ended.status.code is Code.UNIMPLEMENTED:
-                raise StreamEnded(Code.UNIMPLEMENTED, OLD) from ended
             raise
 
     try:
@@ -121,7 +113,7 @@ async def request_plan(
             f"no node could compute the plan: {format_replies(replies)}", replies=replies
         ) from None
     if isinstance(answer, InvalidRequest):
-        raise upgrade_needed(changes, answer.reason) or answer
+        raise answer
     return _plan_of(answer, changes)
 
 

@@ -71,9 +71,7 @@ class WriteBarrier:
         for node, response in responses.items():
             newest_ms = {each.owner: each.newest_ms for each in self._first[node].hints}
             for each in response.hints:
-                # A release before 0.6.0 sends no `newest_ms`, so all its hints are awaited.
-                is_earlier = not each.newest_ms or each.oldest_ms <= newest_ms.get(each.owner, 0)
-                if each.pending and is_earlier:
+                if each.pending and each.oldest_ms <= newest_ms.get(each.owner, 0):
                     hints.setdefault(node, {})[each.owner] = each.pending
         return hints
 

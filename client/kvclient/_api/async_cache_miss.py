@@ -329,7 +329,7 @@ class AsyncCacheMiss(Generic[T]):
         if not self.may_store:
             return result
         with self._optional("store"):
-            # A write that the check misses is newer than this, which older nodes depend on.
+            # A write that the check misses is newer than this, so it wins over the result.
             timestamp = max(self._connection.wall_ms() << LOGICAL_BITS, self._floor + 1)
             with self._budget.request() as timeout_s:
                 get = await self._check(timeout_s)

@@ -14,17 +14,13 @@ from kvclient.errors import InvalidRequest, KVError, Uncertain, with_reason
 from kvproto import kv_pb2 as pb
 from kvproto.formats.commands import COMMANDS_MAX
 from kvproto.formats.expiry import requested_expiry
-from kvproto.formats.reasons import Reason, decode_reason
+from kvproto.formats.reasons import decode_reason
 from kvproto.transport.messages import MESSAGE_BYTES_MAX
 from kvproto.transport.status import Code, StreamEnded, is_denial, login_failure
 
 Argument: TypeAlias = bytes | bytearray | memoryview | str | int | float
 """An argument of a command. Text is sent as UTF-8, and a number in decimal."""
 
-_NO_COMMANDS = (
-    "the node's version of kvnode does not support data types: upgrade all nodes of the cluster to "
-    "0.3.0 or later"
-)
 _FIELDS_BYTES = 256
 """The space in a request for the fields that are set for each attempt."""
 
@@ -72,8 +68,6 @@ def argument_bytes(argument: Argument) -> bytes:
 
 def unsent_error(address: str, ended: StreamEnded) -> KVError:
     """Return the error of a request that has not been sent, because its stream has ended."""
-    if ended.status.code is Code.UNIMPLEMENTED:
-        return with_reason(errors.Unavailable(_NO_COMMANDS), Reason.UNSUPPORTED_COMMANDS)
     if ended.status.code is Code.UNAUTHENTICATED:
         return errors.Unauthenticated(login_failure(address, ended.status))
     return (errors.PermissionDenied if is_denial(ended.status) else errors.Unavailable)(str(ended))

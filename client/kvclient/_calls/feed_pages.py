@@ -17,7 +17,6 @@ from kvclient._transport.unary import first_answer
 from kvclient.errors import InvalidRequest, KVError, Reply, Unavailable, with_reason
 from kvproto import kv_pb2 as pb
 from kvproto.formats.reasons import Reason
-from kvproto.transport.status import Code, StreamEnded
 
 _WAIT_S_MAX = 60.0
 _SLOW_S = 2.0
@@ -108,12 +107,7 @@ async def _race_for_page(
         sent.region = cluster.engine.router.region
         sent.wait_ms = max(0, round(1_000 * (left_s - work_s)))
         sent.timeout_ms = time_left_ms(min(left_s, work_s))
-        try:
-            return await cluster.feeds.stream_to(address).call(sent)
-        except StreamEnded as ended:
-            if ended.status.code is Code.UNIMPLEMENTED:
-                return InvalidRequest(f"the change feed needs kvnode 0.4.0; upgrade {address}")
-            raise
+        return await cluster.feeds.stream_to(address).call(sent)
 
     addresses = addresses_for(cluster, request.keyspace, os.urandom(8))
     try:

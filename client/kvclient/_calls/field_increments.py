@@ -28,7 +28,6 @@ from kvproto.policy.command_retries import CALL_ID_BYTES
 
 if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection
-    from kvclient._transport.command_streams import CommandStream
 
 _BY_FLOAT = b"HINCRBYFLOAT"
 _AMOUNT_BITS = 32
@@ -124,8 +123,7 @@ class _FieldSender:
             carrier.error = result
         else:
             carrier.shown = argument_bytes(result)
-        # A node of an earlier release ignores the total, and counts the amount as its own.
-        carrier.ends_total = bool(carrier.error) or not request.request.attempt.increment_id
+        carrier.ends_total = bool(carrier.error)
         carrier.waiter.set_result(carrier)
         self._cluster.engine.increments.send_waiting(task.get_loop().time())
 
@@ -135,8 +133,7 @@ class _Total(Pipeline):
 
     def __init__(self, carrier: Carrier, call: pb.CommandsRequest) -> None:
         command, key, field, by = call.commands[0].arguments
-        self._is_float, self._has_total = command == _BY_FLOAT, True
-        amount = by if self._is_float else carrier.added
+        amount = by if command == _BY_FLOAT else carrier.added
         request = request_of(carrier.keyspace, [(command, key, field, amount)])
         set_lifetime(request, carrier.ttl_ms)
         request.keep_ttl = call.keep_ttl
@@ -145,14 +142,6 @@ class _Total(Pipeline):
         self._write_id, self._total = carrier.write_id, int(carrier.value or 0)
         self.task: asyncio.Task[list[Any]] | None = None
 
-    async def _send(
-        self, cluster: ClusterConnection, stream: CommandStream, deadline: float
-    ) -> list[Any]:
-        if self._is_float and not self.may_have_applied:  # Older nodes make a conditional write.
-            self._has_total = stream.recognises_takes
-        return await super()._send(cluster, stream, deadline)
-
     def _describe(self, attempt: pb.Attempt, began: int) -> None:
         super()._describe(attempt, began)
-        if self._has_total:
-            attempt.increment_id, attempt.total = self._write_id, self._total
+        attempt.increment_id, attempt.total = self._write_id, self._total

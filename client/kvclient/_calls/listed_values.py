@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 from kvclient._calls.commands import request_of
 from kvclient._calls.pipeline import Pipeline
 from kvclient.errors import Overloaded, Timeout, Unavailable, WrongType
-from kvproto.formats.reasons import Reason
 
 if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection
@@ -20,7 +19,7 @@ if TYPE_CHECKING:
 async def replacing_value(
     keyspace: str, key: bytes, cluster: ClusterConnection, timeout_s: float
 ) -> bytes | None:
-    """Return the key's new value. Without Redis commands, the key counts as absent, as it was.
+    """Return the key's new value, or None if it is still absent.
 
     Raises:
         WrongType: The key is a typed key now.
@@ -28,9 +27,6 @@ async def replacing_value(
     """
     pipeline = Pipeline(request_of(keyspace, [("GET", key)]), repeat_writes=False)
     (reply,) = await pipeline.run(cluster, timeout_s)
-    if (
-        isinstance(reply, WrongType | Unavailable | Timeout | Overloaded)
-        and reply.reason is not Reason.UNSUPPORTED_COMMANDS
-    ):
+    if isinstance(reply, WrongType | Unavailable | Timeout | Overloaded):
         raise reply
     return reply if isinstance(reply, bytes) else None

@@ -2,8 +2,8 @@
 
     HOLDER waiters:ID,ID,...
 
-A value without a holder reserves the lock for the first waiter. A value in any other format belongs
-to a client of release 0.3, or is no lock at all. It has no queue, and waiters never change it.
+A value without a holder reserves the lock for the first waiter. A value in any other format is a
+lock that 0.3.0 has stored, or is no lock at all. It has no queue, and waiters never change it.
 """
 
 from __future__ import annotations

@@ -24,8 +24,7 @@ class OwnRecords:
 
     def __init__(self, keyspace: str) -> None:
         self._keyspace = keyspace
-        self._is_possible: bool | None = None
-        """Whether the cluster serves such scans to this user, once that is known."""
+        self._is_denied = False
 
     def request_for(self, key: bytes) -> pb.ListRequest:
         """Return the scan of a key's own record and members. Nodes latch its first page."""
@@ -37,24 +36,20 @@ class OwnRecords:
     async def read(self, key: bytes, cluster: ClusterConnection, timeout_s: float) -> bytes | None:
         """Return a key's record, which is empty if it has none, or raise KVError.
 
-        The result is None if a node is too old to limit a scan to one token, or if the user may
-        not read the whole keyspace, which every scan of records requires.
+        The result is None if the user may not read the whole keyspace, which every scan of records
+        requires.
         """
         request = self.request_for(key)
         request.limit = 1
-        if self._is_possible is None:
-            probe = self.request_for(key)
-            probe.limit, probe.first_token, probe.end_token = 1, 0, 1
+        while not self._is_denied:
             try:
-                self._is_possible = (await page_of(cluster, probe, timeout_s)).in_token_range
+                page = await page_of(cluster, request, timeout_s)
             except PermissionDenied:
-                self._is_possible = False
-        if not self._is_possible:
-            return None
-        while True:
-            page = await page_of(cluster, request, timeout_s)
+                self._is_denied = True
+                break
             for row in page.entries:
                 return row.value if (row.collection, row.key) == (b"", key) else b""
             if page.ends_token_range or not page.next:
                 return b""
             request.cursor = page.next
+        return None

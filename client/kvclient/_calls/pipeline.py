@@ -3,8 +3,7 @@
 Invariants:
 - A pipeline is sent again only if it has had no effect, or if that cannot apply a write twice
   (kvproto.policy.command_retries).
-- When it succeeds, each of its attempts has been answered or has ended, provided that the nodes
-  are recent enough to end attempts.
+- When it succeeds, each of its attempts has been answered or has ended.
 - A pipeline that cannot be sent again waits for its node until its deadline.
 - Once a write may have been applied, it never fails with an error whose outcome is `not applied`.
 """
@@ -34,7 +33,6 @@ from kvproto.policy.command_retries import (
     MOVES,
     POPS,
     READS,
-    TAKES,
     is_idempotent,
     may_block,
     takes_call_id,
@@ -44,16 +42,6 @@ from kvproto.transport.status import Code, StreamEnded, Unanswered
 if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection
 
-_NO_TERMS = (
-    "the node's version of kvnode does not support r and ttl for data types: upgrade all nodes of "
-    "the cluster to 0.7.0 or later"
-)
-_NO_KEPT_TTL = (
-    "the node's version of kvnode does not support keep_ttl for data types, or ttl for this call: "
-    "upgrade all nodes of the cluster to 0.8.0 or later"
-)
-_TTL_SINCE_0_8 = frozenset(b"PFADD PFMERGE ZREMRANGEBYSCORE".split())
-_NO_RETRY = "the node's version of kvnode cannot recognise an earlier attempt of this write"
 _ADVICE = (
     "; repeating the call could apply it twice, so read the key to find out, or use a call that "
     "can be repeated, such as a put into a collection"
@@ -104,13 +92,10 @@ class Pipeline:
         """How long a blocking command that cannot be repeated waits for a suspected node."""
         self.call_id = b""
         """Set while a retry would recognise all earlier attempts."""
-        self._lacks_call_id = False
-        """Whether the latest attempt was sent without it."""
         if repeat_writes and takes_call_id(commands):
             self.call_id = os.urandom(CALL_ID_BYTES)
         names = {each[0].upper() for each in commands} if self.call_id else set()
         self._is_pop = not (names.isdisjoint(POPS) and names.isdisjoint(MOVES))
-        self._is_take = not names.isdisjoint(TAKES)
         self.known_digest = 0
         """As in `Attempt`."""
         self.replaced_digest = 0
@@ -130,8 +115,6 @@ class Pipeline:
         self._best: list[Any] = []
         """The results of the latest attempt that a node has answered, or else of the latest one."""
         self._is_answered = False
-        self._has_met_old_node = False
-        """Whether a node was too old for commands, which explains a failure better than others."""
 
     @property
     def can_resume(self) -> bool:
@@ -173,15 +156,12 @@ class Pipeline:
                     cluster.monitor.has_failed_call = True
                 after_ms = round(1_000 * (loop.time() - began), 1)
                 self._tried[address] = Reply(address, str(failures[0]), after_ms)
-                self._has_met_old_node |= failures[0].reason is Reason.UNSUPPORTED_COMMANDS
                 should_retry = self._note(results, is_answered=is_answered)
                 if not should_retry or loop.time() >= deadline:
                     return self._results(cluster)
                 # Waiting does not upgrade a node, and does not free its disk.
-                may_change |= any(
-                    isinstance(each, _TRANSIENT) and each.reason is not Reason.UNSUPPORTED_COMMANDS
-                    for each in failures
-                )
+                if address not in cluster.versions.refused:
+                    may_change |= any(isinstance(each, _TRANSIENT) for each in failures)
             pause_s = cluster.engine.backoff_s(rounds)
             if not may_change or loop.time() + pause_s >= deadline:
                 return self._results(cluster)
@@ -225,12 +205,8 @@ class Pipeline:
         began = loop.time()
         try:
             # A call that cannot be repeated is not entrusted to a node that may have frozen.
-            is_final = not self._may_repeat_after(stream)
-            if not stream.is_usable or (is_final and stream.link.may_have_frozen(began)):
+            if not stream.is_usable or (not self.can_resume and stream.link.may_have_frozen(began)):
                 await stream.require_response(deadline, self._least_s)
-            if why := self._why_too_old(stream):
-                error = with_reason(errors.Unavailable(why), Reason.UNSUPPORTED_COMMANDS)
-                return [error for _ in self.is_read], False
             return await self._send(cluster, stream, deadline), True
         except Unanswered as ended:
             if self.request.HasField("attempt"):
@@ -246,27 +222,6 @@ class Pipeline:
             if self.is_blocking:  # Its wait says nothing about the nodes, or the age of its write.
                 self._least_s, self._began_ms = 0, cluster.engine.clock.wall_ms(loop.time())
 
-    def _takes_attempts(self, stream: CommandStream) -> bool:
-        """Return whether a node is recent enough to run these commands as an attempt."""
-        return stream.recognises_takes if self._is_take else stream.ends_attempts
-
-    def _may_repeat_after(self, stream: CommandStream) -> bool:
-        """Return whether the call could be sent again if this node did not respond."""
-        return self.can_resume and (self._takes_attempts(stream) or not self.written_keys)
-
-    def _why_too_old(self, stream: CommandStream) -> str:
-        """Return why a node must not get the request, or "" if it can."""
-        request = self.request
-        has_ttl = request.ttl_ms or request.expires_ms
-        if has_ttl and not stream.keeps_ttls:  # noqa: SIM102
-            if request.keep_ttl or self._commands[0][0] in _TTL_SINCE_0_8:
-                return _NO_KEPT_TTL
-        if self._takes_attempts(stream):
-            return ""
-        if not stream.ends_attempts and (request.r or has_ttl):
-            return _NO_TERMS
-        return _NO_RETRY if self._attempts and not all(self._is_idempotent) else ""
-
     async def _send(
         self, cluster: ClusterConnection, stream: CommandStream, deadline: float
     ) -> list[Any]:
@@ -274,14 +229,13 @@ class Pipeline:
         cluster.commands.address_request(request)
         request.timeout_ms = max(1, min(int(1_000 * _NODE_SHARE * (deadline - now)), (1 << 32) - 1))
         request.ClearField("attempt")
-        if self.written_keys and stream.ends_attempts:
+        if self.written_keys:
             request.after = cluster.engine.clock.tick(now, above=self._after)
             latest = cluster.engine.clock.latest(now)
             self._began = self._began or latest
-            if self._may_repeat_after(stream):
+            if self.can_resume:
                 self._describe(request.attempt, min(self._began, latest))
-        self._lacks_call_id = not request.attempt.call_id
-        give_up_s = 0 if self._may_repeat_after(stream) else self.response_timeout_s
+        give_up_s = 0 if self.can_resume else self.response_timeout_s
         answer = stream.attempt(
             request, deadline, key=self._key, give_up_s=give_up_s,
             least_s=self._least_s, is_blocking=self.is_blocking, is_pop=self._is_pop,
@@ -329,8 +283,6 @@ class Pipeline:
         written = [at for at, is_read in enumerate(self.is_read) if has_run[at] and not is_read]
         if written:
             self._attempts += 1
-            if self._lacks_call_id:
-                self.call_id = b""
         for place in written:
             self._may_have_applied[place] = True
         is_safe = all(map(self._is_repeatable, written))
@@ -364,8 +316,7 @@ class Pipeline:
             else:
                 outcome: errors.Outcome = None if self.is_read[place] else "not applied"
                 results[place] = type(error)(text, outcome=outcome, replies=replies)
-            is_unsupported = self._has_met_old_node and isinstance(error, _TRANSIENT)
-            results[place].reason = Reason.UNSUPPORTED_COMMANDS if is_unsupported else error.reason
+            results[place].reason = error.reason
         return results
 
 

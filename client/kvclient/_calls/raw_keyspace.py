@@ -25,7 +25,7 @@ from kvclient._calls.scan_pages import restore_page
 from kvclient._calls.update_loop import require_merged
 from kvclient._routing.router import KeyspaceSettings
 from kvclient._transport.conflict_merge import message_of
-from kvclient.errors import InvalidRequest, KVError, Reply, Unavailable
+from kvclient.errors import KVError, Reply, Unavailable
 from kvclient.results import Conflict
 from kvproto import kv_pb2 as pb
 from kvproto.formats.replica_answers import UNREACHED
@@ -170,7 +170,7 @@ class RawKeyspace:
     async def key_page(self, key: bytes, cursor: bytes, /) -> tuple[list[SavedRecord], bytes, bool]:
         """Return a page of one key's records, the next cursor, and whether the page was latched.
 
-        This requires a cluster in which `own_record` has a result.
+        This requires the right to read the whole keyspace.
         """
         request = self._own_records.request_for(key)
         request.cursor = cursor
@@ -218,9 +218,7 @@ class RawKeyspace:
         """
         request = pb.RestoreRequest(missing=options)
         request.missing.entries.extend(_entries(records))
-        if not (restored := (await self._restore(request)).restored):
-            raise InvalidRequest("restoring missing keys needs kvnode 0.6.0; upgrade all nodes")
-        return [*restored]
+        return [*(await self._restore(request)).restored]
 
     async def _restore(self, request: pb.RestoreRequest) -> pb.RestoreResponse:
         request.keyspace, request.generation = self._name, await self._pinned_generation()

@@ -13,7 +13,6 @@ Invariants:
 - While nodes report that they serve other clients, only one page is in flight.
 - Every request but the first has a cursor, so nodes notice if the keyspace was dropped or flushed.
 - Requests start only during `page` or when a page arrives, so an abandoned scan ends by itself.
-- A cluster that has nodes of an older release is read as a single range.
 
 All methods must be called in the client's event loop.
 """
@@ -202,10 +201,6 @@ class ReadAhead:
         return random.choice([each for each in ready if each not in self._shunned] or [""])
 
     def _accept(self, span: _TokenRange, page: pb.ListResponse) -> None:
-        if not page.in_token_range:
-            # Only the first range can get such a page, which may extend beyond that range.
-            self._keep_ranges(1)
-            span.end = _TOKENS
         self.counted += page.count
         self._is_throttled = page.throttled
         span.cursor, span.is_complete = page.next, page.ends_token_range or not page.next

@@ -27,6 +27,7 @@ from kvclient.errors import (
     with_reason,
 )
 from kvproto import kv_pb2 as pb
+from kvproto.policy.node_versions import OLD_MEMBER
 from kvproto.transport.status import Code, Status, StreamEnded
 
 if TYPE_CHECKING:
@@ -120,7 +121,7 @@ async def _race_for_page(
         request.epoch = router.keyspace_epoch(request.keyspace)
         request.timeout_ms = time_left_ms(left_s)
         answer = cluster.pages.stream_to(address).call(request)
-        return _in_token_range(answer) if request.first_token else answer
+        return _in_token_range(answer) if request.first_token or request.end_token else answer
 
     def give_up(refusal: Status, waited_s: float) -> None:
         if is_lasting(refusal.reason, waited_s, cluster.bounds):
@@ -158,11 +159,9 @@ async def _race_for_page(
 async def _in_token_range(
     answer: Awaitable[pb.ListResponse | KVError],
 ) -> pb.ListResponse | KVError:
-    """Return a node's answer, or raise StreamEnded if the node has ignored the range of tokens."""
+    """Return a node's answer. A node of 0.8.0 ignores the range if it has a much older peer."""
     page = await answer
-    if isinstance(page, KVError) or page.in_token_range:
-        return page
-    raise StreamEnded(Code.UNAVAILABLE, "the node runs an older version than when the scan began")
+    return page if isinstance(page, KVError) or page.in_token_range else Unavailable(OLD_MEMBER)
 
 
 async def restore_page(

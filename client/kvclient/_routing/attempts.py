@@ -37,7 +37,6 @@ from kvclient._routing.retry import (
     error_now,
     is_in_doubt,
     overloaded,
-    reclassify,
 )
 from kvclient._routing.retry_budget import RetryBudget
 from kvclient._routing.router import Router
@@ -204,7 +203,6 @@ class Attempts:
         """Handle a node's refusal of one attempt. Return an error if the operation has now
         failed.
         """
-        refusal = reclassify(operation, refusal)
         _note(operation, connection, refusal, now)
         may_stay = (
             refusal.code is Code.UNCERTAIN

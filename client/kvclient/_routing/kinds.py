@@ -26,7 +26,6 @@ class Kind:
         has_ttl: Whether the write gets an expiry time, from its own TTL or from the keyspace's.
         may_restamp: Whether the write is redone with a higher timestamp and a new write id if a
             replica holds a newer version.
-        is_recent: Whether older nodes reject `flag` as unknown. The client then tries other nodes.
         is_conditional: Whether the key's Paxos proposer decides the operation. It then goes to the
             key's first replica and is never hedged; see `kvclient._routing.conditional`.
         needs_first_replica: Whether rival operations must meet at one coordinator.
@@ -43,7 +42,6 @@ class Kind:
     flag: int = 0
     has_ttl: bool = True
     may_restamp: bool = True
-    is_recent: bool = False
     is_conditional: bool = False
     needs_first_replica: bool = False
     is_mergeable: bool = False
@@ -75,11 +73,11 @@ MERGEABLE_PUT: Final = replace(PUT, name="mergeable put", is_mergeable=True)
 MERGEABLE_DELETE: Final = replace(DELETE, name="mergeable delete", is_mergeable=True)
 FILL: Final = Kind("fill", flag=pb.PUT_EXPLICIT, may_restamp=False, needs_first_replica=True)
 """The put of a value that `get_or_set` has computed. See `kvproto.formats.fills`."""
-TOUCH: Final = Kind("touch", flag=pb.PUT_TOUCH, is_recent=True)
+TOUCH: Final = Kind("touch", flag=pb.PUT_TOUCH)
 INCREMENT: Final = Kind("increment", flag=pb.PUT_INCREMENT)
 """A caller's increment. It is not sent itself, but added to its counter's next `COUNTER_TOTAL`."""
 COUNTER_TOTAL: Final = Kind(
-    "counter total", flag=pb.PUT_INCREMENT, may_restamp=False, is_recent=True
+    "counter total", flag=pb.PUT_INCREMENT, may_restamp=False
 )
 """The sum of this client's increments of one counter. See `kvclient._routing.increments`."""
 CONDITIONAL_WRITE: Final = Kind(
@@ -87,7 +85,6 @@ CONDITIONAL_WRITE: Final = Kind(
     flag=pb.PUT_CONDITIONAL,
     has_ttl=False,  # The TTL is part of the encoded request.
     may_restamp=False,
-    is_recent=True,
     is_conditional=True,
     needs_first_replica=True,
     follows_session=False,  # The operation reads a quorum itself.

@@ -12,12 +12,11 @@ See Brooker, "Exponential Backoff And Jitter" (2015).
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import IntEnum
 from random import Random
 
 from kvclient import errors
-from kvclient._base.key_names import Entry
 from kvclient._routing.kinds import COUNTER_TOTAL
 from kvclient._routing.operation import ConnectionState, Operation
 from kvclient.bounds import Bounds
@@ -72,11 +71,6 @@ _RETRY_SHARE = 0.75
 """A resumed write is retried until its age is this share of the time for which it is recognised."""
 
 WAS_CLOSED = "the client was closed"
-OLDER = "the node's version of kvnode does not support collections, counters or touch: upgrade it"
-NO_CONDITIONAL = (
-    "a node's version of kvnode does not support conditional calls: upgrade all nodes of the "
-    "cluster"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,19 +114,6 @@ class Refusal:
 _UNANSWERED = Refusal(Code.TIMEOUT, "timed out waiting for a response")
 
 
-def reclassify(operation: Operation, refusal: Refusal) -> Refusal:
-    """Make the error from an outdated node retryable, since a newer node may support the request.
-
-    A node whose version has no collections, counters, `touch` or conditional calls rejects such
-    requests as having invalid flags. All other errors are returned unchanged.
-    """
-    is_older = refusal.code is Code.INVALID_REQUEST and refusal.reason is Reason.UNSUPPORTED_FLAGS
-    message = NO_CONDITIONAL if operation.kind.is_conditional else OLDER
-    return (
-        replace(refusal, code=Code.UNAVAILABLE, message=message)
-        if is_older and (operation.kind.is_recent or isinstance(operation.key, Entry))
-        else refusal
-    )
 
 
 def backoff_s(attempts: int, rng: Random, bounds: Bounds) -> float:

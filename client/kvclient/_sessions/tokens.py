@@ -5,8 +5,7 @@
     for each watermark:  partition, length, pairs
 
 The bytes are compressed and then encoded in URL-safe Base64. In format 2, each key is preceded by
-the length and name of its collection. A token without collections uses format 1, which older
-clients can read too.
+the length and name of its collection. A token without collections uses the shorter format 1.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ class Rejection:
 
     def refused(self, why: str, kind: type[KVError] = Unauthenticated) -> None:
         """Record that a node rejected the client's credentials, or denied it permission to open a
-        stream.
+        stream, or that all nodes are too old.
         """
         self.why, self._kind = why, kind
         self.fail_pending()

@@ -48,7 +48,7 @@ class Method(NamedTuple, Generic[ResponseT]):
     greeting: Callable[[bytes], bytes] | None = None
     """Returns an empty request for a cluster id, which the node must answer before it gets calls.
 
-    If a node is down, too old, or rejects the credentials, the calls have then certainly not run.
+    If a node is down or rejects the credentials, the calls have then certainly not run.
     """
 
 

@@ -21,6 +21,7 @@ from functools import partial
 from typing import Generic
 
 from kvclient._transport.call_methods import Method, ResponseT
+from kvclient._transport.version_gate import VersionGate
 from kvclient.errors import InvalidRequest, KVError
 from kvproto import kv_pb2 as pb
 from kvproto.transport.messages import MESSAGE_BYTES_MAX
@@ -41,8 +42,8 @@ TIMED_OUT = Status(Code.DEADLINE_EXCEEDED, "timed out waiting for a response")
 class CallStreams(Generic[ResponseT]):
     """One client's streams of one method. Use it only in the client's event loop."""
 
-    def __init__(self, method: Method[ResponseT], tls: TLS | None) -> None:
-        self._method, self._tls = method, tls
+    def __init__(self, method: Method[ResponseT], tls: TLS | None, versions: VersionGate) -> None:
+        self._method, self._tls, self.versions = method, tls, versions
         self._latest: dict[str, CallStream[ResponseT]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         """The tasks of the open streams, including replaced ones that still await responses."""
@@ -59,7 +60,7 @@ class CallStreams(Generic[ResponseT]):
         return stream
 
     def _open(self, address: str, *, is_retry: bool) -> CallStream[ResponseT]:
-        return CallStream(self._method, address, self._tls, self.cluster_id, is_retry=is_retry)
+        return CallStream(self._method, address, self._tls, self.cluster_id, versions=self.versions, is_retry=is_retry)
 
     def is_failing(self, address: str) -> bool:
         """Return whether other nodes should be preferred, and if so reconnect now and then."""
@@ -92,8 +93,10 @@ class CallStream(Generic[ResponseT]):
         tls: TLS | None,
         cluster_id: bytes,
         *,
+        versions: VersionGate,
         is_retry: bool,
     ) -> None:
+        self._versions = versions
         self._method, self._tls, self._cluster_id = method, tls, cluster_id
         self._loop = asyncio.get_running_loop()
         self.is_retry, self.opened_at = is_retry, self._loop.time()
@@ -215,6 +218,7 @@ class CallStream(Generic[ResponseT]):
     async def _run(self, address: str) -> None:
         """Connect, and read responses until the stream ends."""
         try:
+            await self._versions.check(address, _QUIET_S)
             self._wire = stream = await dial(
                 address, self._method.path, timeout_s=_QUIET_S, quiet_s=_QUIET_S, tls=self._tls
             )
@@ -233,6 +237,8 @@ class CallStream(Generic[ResponseT]):
             self._why = _NODE_CLOSED
         except StreamEnded as ended:
             self._why = ended.status
+        finally:
+            self._versions.forget(address)
 
     async def _greet(self, stream: ClientEnd, greeting: bytes) -> None:
         """Wait until the node has answered the greeting, or raise StreamEnded."""

@@ -37,17 +37,20 @@ from kvclient._transport.loop_thread import CLOSED
 from kvclient._transport.node_stream import NodeStream
 from kvclient._transport.region_monitor import RegionMonitor
 from kvclient._transport.topology_codec import as_reached, status_of, topology_of
-from kvclient._transport.unary import Request, UnaryCaller, first_answer
+from kvclient._transport.unary import GiveUp, Request, UnaryCaller, first_answer
 from kvclient.bounds import BOUNDS, Bounds
 from kvclient.errors import ClusterReplaced, Unavailable
 from kvclient.results import Conflict, Status
 from kvproto import kv_pb2 as pb
 from kvproto.policy.fan_out import wait_unless_down
+from kvproto.policy.node_versions import refuses_old_peers
 from kvproto.transport.status import Code, StreamEnded
 from kvproto.transport.tls import TLS
 
 CUT_OFF_SEED_S = 1.0
 """The longest wait, in seconds, for the other members' topologies if the seed is cut off."""
+VERSIONS_S = 1.0
+"""The longest wait, in seconds, for the versions of a seed's peers."""
 HINTS_S = 1.0
 """The timeout, in seconds, for asking a node whether it holds hints."""
 HINTS_PAUSE_S = 0.05
@@ -85,8 +88,9 @@ class ClusterConnection:
         self._streams: dict[int, NodeStream] = {}
         self.tls = tls
         self.unary = UnaryCaller(tls)
-        self.pages = CallStreams(SCANS, tls)
-        self.feeds = CallStreams(FEEDS, tls)
+        self.versions = self.unary.versions
+        self.pages = CallStreams(SCANS, tls, self.versions)
+        self.feeds = CallStreams(FEEDS, tls, self.versions)
         self._tasks: set[asyncio.Task[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._next_hint_poll_at = self._next_loss_warning_at = 0.0
@@ -139,13 +143,13 @@ class ClusterConnection:
         no majority may have missed changes, so the other members are then asked for their topology.
 
         Raises:
-            Unavailable: No seed responded. The message lists the addresses that were tried.
+            Unavailable: No seed responded, or a node is too old. The message names the nodes.
             InvalidRequest: The session belongs to another cluster, or the region is unknown or
                 ambiguous.
         """
         deadline = self._loop.time() + timeout_s
         topology, status, address = await self._first(
-            self.seeds, self.unary.seed_info, timeout_s, retries=True
+            self.seeds, self.unary.seed_info, timeout_s, retries=True, give_up=self._refuse_old
         )
         topology = as_reached(topology, self.seeds)
         known = topology_of(topology)
@@ -153,6 +157,7 @@ class ClusterConnection:
         of_seeds = await self._seed_regions(known, {address: status.node}, deadline)
         self._regions = self._regions._replace(region=own_region(self._regions, known, of_seeds))
         self.engine.router.move_to(own := self._regions.region)
+        await self._check_versions(known, status, deadline)
         is_seed_near = any(x.id == status.node and x.region == own for x in known.members)
         # After the seed has restarted, the cluster may have been rolled back to earlier totals.
         scope = os.getpid(), known.cluster_id, status.node, status.incarnation
@@ -187,6 +192,29 @@ class ClusterConnection:
                         await stream.is_settled.wait()
         self.discovery.keep_connected()
 
+    async def _check_versions(self, topology: Topology, seed: pb.Status, deadline: float) -> None:
+        """Admit the nodes to which the seed is linked, or raise Unavailable if one is too old.
+
+        Any other node is checked before its first request, and is avoided if it is too old.
+        """
+        linked = {each.node for each in seed.peers if each.state == "up"}
+        members = [each for each in topology.members if each.id in linked]
+        self.versions.admit(each.address for each in topology.members if each.id == seed.node)
+        if refuses_old_peers(seed):
+            self.versions.admit(each.address for each in members)
+        else:
+            # The client may have no route to other regions.
+            near = [each.address for each in members if each.region == self._regions.region]
+            wait_s = min(VERSIONS_S, (deadline - self._loop.time()) / 4)
+            await self.unary.statuses(near, max(LEAST_S, wait_s))
+            self._refuse_old()
+        self.versions.is_logging = True
+
+    def _refuse_old(self, *_: object) -> None:
+        """Raise Unavailable if a node has turned out to be too old."""
+        if self.versions.refused:
+            raise Unavailable(min(self.versions.refused.values()))
+
     async def _seed_regions(
         self, topology: Topology, answered: dict[str, str], deadline: float
     ) -> Sequence[str]:
@@ -214,6 +242,7 @@ class ClusterConnection:
         timeout_s: float,
         *,
         retries: bool = False,
+        give_up: GiveUp | None = None,
     ) -> T:
         """Return the first response from any address. With `retries`, retry unreachable ones."""
         bounds = self.bounds
@@ -225,6 +254,7 @@ class ClusterConnection:
             closed=self.closed,
             stagger_s=bounds.seed_stagger_ms / 1000,
             pauses_s=pauses_s if retries else None,
+            give_up=give_up,
         )
 
     async def _fetch_time(self, address: str, timeout_s: float) -> pb.Status:

@@ -19,6 +19,7 @@ from kvclient._routing.command_links import End
 from kvclient._routing.engine import Engine
 from kvclient._routing.operation import ConnectionState
 from kvclient._transport.command_streams import CommandStream, CommandStreams
+from kvclient._transport.version_gate import VersionGate
 from kvclient.errors import KVError
 from kvproto import kv_pb2 as pb
 from kvproto.formats.timestamps import LOGICAL_BITS
@@ -47,6 +48,7 @@ class Owner(Protocol):
 
     engine: Engine
     tls: TLS | None
+    versions: VersionGate
 
     @property
     def is_closed(self) -> bool:
@@ -65,7 +67,7 @@ class CommandAttempts:
     def __init__(self, cluster: Owner) -> None:
         self._cluster, self._loop = cluster, asyncio.get_running_loop()
         self._clock = cluster.engine.clock
-        self.streams = CommandStreams(cluster.engine, cluster.tls, self.give_back)
+        self.streams = CommandStreams(cluster.engine, cluster.tls, cluster.versions, self.give_back)
         self._abandoned: dict[tuple[str, bytes], End] = {}
         """By keyspace and key, the end of the abandoned attempts, until it has passed."""
         self._received: dict[tuple[CommandStream, str, bytes], list[pb.PopClaims]] = {}
@@ -212,7 +214,7 @@ class CommandAttempts:
         if not stream.is_usable:
             await stream.require_response(deadline)
         self.address_request(request)
-        return stream.ends_attempts and _is_done(await stream.attempt(request, deadline))
+        return _is_done(await stream.attempt(request, deadline))
 
 
 def _suits_any_replica(arguments: Sequence[bytes]) -> bool:

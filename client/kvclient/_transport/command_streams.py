@@ -18,6 +18,7 @@ from kvclient._routing.engine import Engine
 from kvclient._routing.operation import ConnectionState, NodeConnection
 from kvclient._transport.call_methods import COMMANDS
 from kvclient._transport.call_streams import TIMED_OUT, CallStream, CallStreams
+from kvclient._transport.version_gate import VersionGate
 from kvclient.errors import KVError
 from kvproto import kv_pb2 as pb
 from kvproto.transport.status import Code, Status, StreamEnded
@@ -40,13 +41,14 @@ class CommandStreams(CallStreams[pb.CommandsResponse]):
     Args:
         engine: Has the client's failure detector and clock.
         tls: The credentials, or None for plaintext.
+        versions: Admits the nodes.
         on_unwanted: Gets the keyspace and the claims of items that a pop has taken too late.
     """
 
     def __init__(
-        self, engine: Engine, tls: TLS | None, on_unwanted: Callable[[str, pb.PopClaims], None]
+        self, engine: Engine, tls: TLS | None, versions: VersionGate, on_unwanted: Callable[[str, pb.PopClaims], None]
     ) -> None:
-        super().__init__(COMMANDS, tls)
+        super().__init__(COMMANDS, tls, versions)
         self.engine, self.on_unwanted = engine, on_unwanted
         self._loop = asyncio.get_running_loop()
         self.keys_in_use: Counter[bytes] = Counter()
@@ -98,17 +100,13 @@ class CommandStream(CallStream[pb.CommandsResponse]):
     def __init__(
         self, streams: CommandStreams, address: str, tls: TLS | None, *, is_retry: bool
     ) -> None:
-        super().__init__(COMMANDS, address, tls, streams.cluster_id, is_retry=is_retry)
+        super().__init__(COMMANDS, address, tls, streams.cluster_id, versions=streams.versions, is_retry=is_retry)
         self.address, self._streams, engine = address, streams, streams.engine
         known = (each for each in engine.connections if each.address == address)
         self._node: NodeConnection = next(known, engine.connections[0])
         self.link = CommandLink(
             self._node, engine.detector, engine.clock, lambda: self.received_at, self.opened_at
         )
-        self.ends_attempts = False
-        """Whether the node is recent enough to know attempts. This is known once it `is_ready`."""
-        self.recognises_takes = self.keeps_ttls = False
-        """As in `CommandsResponse`."""
         self._calls: dict[int, _Call] = {}
         self._pops: dict[int, str] = {}
         """The keyspaces of the pops that the node has not answered, even if they were given up."""
@@ -181,7 +179,7 @@ class CommandStream(CallStream[pb.CommandsResponse]):
             may_write: Whether it needs an end.
         """
         link, now = self.link, self._loop.time()
-        if may_write and self.ends_attempts:
+        if may_write:
             request.until = link.extend(now, least_s, request.ByteSize())
         else:
             request.until = 0
@@ -224,11 +222,9 @@ class CommandStream(CallStream[pb.CommandsResponse]):
         super()._on_call_ended(number, timer, _)
 
     def _on_message(self, response: pb.CommandsResponse) -> None:
-        now, wall_ms = self._loop.time(), response.wall_ms
-        self.ends_attempts, self.recognises_takes = wall_ms > 0, response.recognises_takes
-        self.keeps_ttls = response.keeps_ttls
+        now = self._loop.time()
         self.link.on_activity(now)
-        self._streams.engine.on_time(self._node, now, response.hlc, wall_ms)
+        self._streams.engine.on_time(self._node, now, response.hlc, response.wall_ms)
         keyspace = self._pops.pop(response.id, None)
         if keyspace is not None and response.HasField("claims"):
             answer = self._waiting.get(response.id)

@@ -40,7 +40,7 @@ async def connect(
     """Connect to a cluster.
 
     Raises:
-        Unavailable: No seed responded. The message lists the addresses that were tried.
+        Unavailable: No seed responded, or a node is too old. The message names the nodes.
         Unauthenticated: The nodes rejected the credentials.
         InvalidRequest: The session belongs to another cluster.
     """

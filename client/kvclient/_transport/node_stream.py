@@ -28,10 +28,12 @@ from kvclient._transport.auth_check import Rejection
 from kvclient._transport.bulk_stream import BulkStream
 from kvclient._transport.discovery import Discovery
 from kvclient._transport.progress import TransferProgress
+from kvclient._transport.version_gate import VersionGate
 from kvclient.bounds import Bounds
-from kvclient.errors import PermissionDenied
+from kvclient.errors import PermissionDenied, Unavailable
 from kvproto import kv_pb2 as pb
 from kvproto.formats.replica_answers import PENDING
+from kvproto.policy.node_versions import NodeTooOld
 from kvproto.transport.status import Code, StreamEnded, is_denial
 from kvproto.transport.stream import ClientEnd, dial
 from kvproto.transport.tls import TLS
@@ -51,6 +53,7 @@ class Owner(Protocol):
     """The credentials to present to nodes; None for plaintext."""
     rejection: Rejection
     discovery: Discovery
+    versions: VersionGate
 
     @property
     def cluster_id(self) -> bytes:
@@ -184,6 +187,10 @@ class NodeStream:
             if self.connection.bulk:
                 self._on_wake_bulk()
             return await self._serve(stream)
+        except NodeTooOld as error:
+            if all(x.address in self._owner.versions.refused for x in self._engine.connections):
+                self._loop.call_soon(self._owner.rejection.refused, str(error), Unavailable)
+            return f"refused: {error}"
         except StreamEnded as ended:
             self._is_turned_away = self._stream is not None and not self._has_received
             if ended.status.code is Code.UNAUTHENTICATED:
@@ -203,6 +210,7 @@ class NodeStream:
         except codec.DECODE_ERRORS as error:
             return f"sent an inconsistent frame: {error}"
         finally:
+            self._owner.versions.forget(self.connection.address)
             if self._stream is not None:
                 self._stream.cancel()
                 self._stream = self._progress = None
@@ -211,6 +219,7 @@ class NodeStream:
     async def _open(self) -> ClientEnd:
         """Open a stream on a new network connection, or raise StreamEnded."""
         bounds = self.connection.bounds
+        await self._owner.versions.check(self.connection.address, bounds.reset_ms / 1000)
         return await dial(
             self.connection.address,
             PIPELINE,

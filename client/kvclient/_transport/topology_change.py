@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from copy import deepcopy
 from dataclasses import astuple
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
@@ -61,13 +61,9 @@ retry that timed out would only make the outcome uncertain.
 """
 _ID_BYTES = 16
 
-_V0_4_SETTINGS = {
-    "set_isolation": "isolate_commands",
-    "set_feed": "feed or notify_keyspace_events",
-    "set_limit": "max_bytes or evict",
-    "set_regions": "consistency or home",
-}
-_OF_KEYSPACES = {"alter_keyspace", "drop_keyspace", *_V0_4_SETTINGS}
+_OF_KEYSPACES = {
+    "alter_keyspace", "drop_keyspace", "set_isolation", "set_feed", "set_limit", "set_regions",
+}  # fmt: skip
 _FINAL: dict[Code, type[KVError]] = {
     Code.INVALID_ARGUMENT: InvalidRequest,
     Code.NOT_FOUND: InvalidRequest,
@@ -79,12 +75,10 @@ _NOT_APPLIED = {
     Code.RESOURCE_EXHAUSTED,
     Code.PERMISSION_DENIED,
     Code.UNAUTHENTICATED,
-    Code.UNIMPLEMENTED,
 }
 """Status codes which guarantee that this attempt will never apply the change: the node did not
 start it, or did not get far enough for another node to complete it.
 """
-OLD = "this node's version does not support topology changes: upgrade it first"
 _TOO_LATE = Status(Code.UNAVAILABLE, "not tried: too little time was left")
 _REFUSED_ELSEWHERE = Status(Code.UNAVAILABLE, "not tried: another node has refused the change")
 
@@ -228,9 +222,7 @@ class _ChangeAttempts:
             if self._final is not None and not self.is_in_doubt:
                 return self._final
             self._refusals[address] = ended.status
-            if code is Code.UNIMPLEMENTED:
-                self._refusals[address] = Status(code, OLD)
-            raise StreamEnded(*self._refusals[address]) from ended
+            raise StreamEnded(*ended.status) from ended
         self._may_be_made, self.epoch = True, made.epoch
         self._use_new_password()
         request = pb.GetTopologyRequest()
@@ -280,8 +272,7 @@ class _ChangeAttempts:
         about = {change.WhichOneof("what") for change in self._request.changes}
         if code is Code.NOT_FOUND and about & _OF_KEYSPACES:
             return UnknownKeyspace(details)
-        error = upgrade_needed(self._request.changes, reason) or _FINAL[code](details)
-        return with_reason(error, reason)
+        return with_reason(_FINAL[code](details), reason)
 
     @property
     def is_in_doubt(self) -> bool:
@@ -297,12 +288,3 @@ class _ChangeAttempts:
         return Unavailable(f"nothing was changed: {tried}", replies=replies)
 
 
-def upgrade_needed(changes: Iterable[pb.Change], reason: Reason) -> Unavailable | None:
-    """Return the error for changes that a node refused because it is too old, or else None."""
-    about = {change.WhichOneof("what") for change in changes}
-    newer = [setting for kind, setting in _V0_4_SETTINGS.items() if kind in about]
-    needs = f"{newer[0]} needs version 0.4.0" if newer else ""
-    needs = "regrouping needs version 0.5.0" if "regroup" in about else needs
-    if not (needs and reason is Reason.UNSUPPORTED_CHANGE):
-        return None
-    return Unavailable(f"nothing was changed: {needs} or later on every node: upgrade all nodes")

@@ -17,6 +17,7 @@ from contextlib import suppress
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from kvclient._routing.retry import WAS_CLOSED
+from kvclient._transport.version_gate import VersionGate
 from kvclient.errors import KVError, PermissionDenied, Reply, Unauthenticated, Unavailable
 from kvproto import kv_pb2 as pb
 from kvproto.formats.reasons import Reason
@@ -43,6 +44,10 @@ _TRANSIENT = (
     Code.RESOURCE_EXHAUSTED,
 )
 """Transient failures: the node may still be starting, or its host name may not resolve yet."""
+_UNCHECKED = ("GetStatus", "GetTopology", "ChangeTopology")
+"""The methods that do not wait for the version gate. The first two are how a client gets to know a
+node, and each ChangeTopology follows a GetStatus of its own.
+"""
 
 
 async def first_answer(
@@ -237,6 +242,7 @@ class UnaryCaller:
     def __init__(self, tls: TLS | None) -> None:
         """Use the credentials `tls`, or plaintext if it is None."""
         self.tls = tls
+        self.versions = VersionGate(tls)
         self.cluster_id = b""
         """The cluster's id. Once known, it is sent with each call, so that a node of another
         cluster refuses the call.
@@ -254,8 +260,15 @@ class UnaryCaller:
     ) -> T:
         """Call a method on one node and return its response, or raise StreamEnded."""
         path, data = f"/kvnode.v1.{service}/{method}", request.SerializeToString()
+        if method not in _UNCHECKED:
+            loop = asyncio.get_running_loop()
+            deadline = loop.time() + timeout_s
+            await self.versions.check(address, timeout_s, includes_lookup=True)
+            timeout_s = deadline - loop.time()
         data = await self._send(address, path, data, timeout_s)
         response: T = answer.FromString(data)  # type: ignore[attr-defined]
+        if isinstance(response, pb.Status):
+            self.versions.on_status(address, response)
         return response
 
     async def try_call(
@@ -274,7 +287,7 @@ class UnaryCaller:
             return None
 
     async def fetch(self, address: str, method: str, *, timeout_s: float) -> bytes:
-        """Call a method with an empty request, and return the encoded response."""
+        """Call GetStatus or GetTopology, and return the encoded response."""
         return await self._send(address, f"/kvnode.v1.Cluster/{method}", b"", timeout_s)
 
     async def _send(self, address: str, path: str, data: bytes, timeout_s: float) -> bytes:

@@ -38,7 +38,6 @@ from kvnode.cli.errors import FAILED, CommandError, UsageError, describe_error
 from kvnode.cli.progress import Progress, progress
 from kvnode.cli.repair.losses import warn_of_losses
 from kvnode.cli.repair.missed_writes import wait_for_replicas
-from kvnode.core.versions.saved import is_saved_typed
 from kvnode.storage.durable import is_disk_full
 
 _ATTEMPTS = 3
@@ -127,7 +126,7 @@ async def _take(arguments: Arguments, folder: BackupFolder, client: kvclient.Asy
         snapshot, saved_users = await _read_cluster(arguments, folder, client, writer)
     folder.check_segments(snapshot)
     with interrupts.deferred():
-        folder.save(snapshot, saved_users, has_typed_keys=writer.has_typed_keys)
+        folder.save(snapshot, saved_users)
         pruning = "--keep may not have removed all older backups"
         rest = pruning if arguments.keep else "earlier backups are unchanged"
         interrupts.set_outcome(f"backup {snapshot.name} was saved; {rest}")
@@ -250,7 +249,6 @@ class BackupWriter:
         self._folder = folder
         self._written = written
         self._shown = shown
-        self.has_typed_keys = False
         """Whether a header or a member of a typed key has been saved."""
         self.has_unstable_keys = False
 
@@ -274,7 +272,6 @@ class BackupWriter:
         with ThreadPoolExecutor(1) as thread:
             async for key in every:
                 keys += is_key(key)
-                self.has_typed_keys |= is_saved_typed(key.versions)
                 if (segment := cutter.add(key)) is not None:
                     if writing is not None:
                         segments.append(await asyncio.wrap_future(writing))

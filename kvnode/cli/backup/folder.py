@@ -11,7 +11,7 @@ segments are durable, and disappears durably before any of them is removed. A re
 written, or raises an error that names the file. Other users of the machine can read none of it.
 Only the holder of the lock removes files, so a running backup never loses its unlisted segments.
 
-A snapshot has several files because earlier releases reject unknown fields in the first one.
+A snapshot has several files because 0.8.0 rejects unknown fields in the first one.
 """
 
 from __future__ import annotations
@@ -42,20 +42,8 @@ from kvnode.storage.durable import (
     write_file,
 )
 
-FORMAT = 1
-TYPED_FORMAT = 2
-"""The format of a snapshot that holds typed keys. Version 0.2.0 refuses it."""
-V0_4_FORMAT = 3
-"""The format of a snapshot that uses one of the following settings. Earlier versions refuse it."""
-_V0_4_DEFAULTS = {
-    "isolate_commands": True,
-    "feed_s": 0,
-    "notify_keyspace_events": "",
-    "max_bytes": 0,
-    "evict": "none",
-    "consistency": "global",
-    "home": "",
-}
+FORMAT = 3
+"""The format that is written. Formats 1 and 2 are the same, without some keyspace settings."""
 _NAME = re.compile(r"[0-9a-f]{64}")
 _BYTES_MAX = 4 * SEGMENT_MOST
 """The maximum size in bytes to which a data file is decompressed. No valid one is larger."""
@@ -223,13 +211,7 @@ class BackupFolder:
         numbers = [int(suffix[1:]) for suffix in taken if suffix[1:].isdecimal()]
         return f"{name}-{max(numbers, default=1) + 1:02}" if taken else name
 
-    def save(
-        self,
-        snapshot: Snapshot,
-        users: list[dict[str, Any]] | None = None,
-        *,
-        has_typed_keys: bool = False,
-    ) -> None:
+    def save(self, snapshot: Snapshot, users: list[dict[str, Any]] | None = None) -> None:
         """Publish a snapshot durably, with its users if there are any to save."""
         sync_folder(self._data)
         sync_folder(self.path)
@@ -238,19 +220,12 @@ class BackupFolder:
             remove_file(self._users_file(snapshot.name))
         else:
             _write_document(self._users_file(snapshot.name), {"users": users})
-        form = TYPED_FORMAT if has_typed_keys else FORMAT
         fields = asdict(snapshot)
         if fields.pop("may_lack_writes"):
             write_file(self._stale_file(snapshot.name), "", mode=PRIVATE_FILE)
         else:
             remove_file(self._stale_file(snapshot.name))
-        for space in fields["keyspaces"]:
-            for setting, default in _V0_4_DEFAULTS.items():
-                if space[setting] == default:
-                    del space[setting]  # Earlier versions reject unknown fields.
-                else:
-                    form = V0_4_FORMAT
-        _write_document(self._snapshot_file(snapshot.name), fields, form)
+        _write_document(self._snapshot_file(snapshot.name), fields)
 
     def names(self) -> list[str]:
         """Return the snapshots' names, the oldest first."""
@@ -340,9 +315,9 @@ def segments_of(snapshot: Snapshot) -> Iterator[str]:
     yield from snapshot.conflicts
 
 
-def _write_document(place: Path, fields: dict[str, Any], form: int = FORMAT) -> None:
+def _write_document(place: Path, fields: dict[str, Any]) -> None:
     """Write JSON, followed by a line with its checksum."""
-    text = json.dumps({"format": form, **fields}, indent=1)
+    text = json.dumps({"format": FORMAT, **fields}, indent=1)
     write_file(place, f"{text}\n{_sum(text)}\n", mode=PRIVATE_FILE)
 
 
@@ -351,7 +326,7 @@ def _read_document(place: Path) -> dict[str, Any]:
     if _sum(text) != checksum:
         raise DamagedBackup(f"{place} is damaged")
     found: dict[str, Any] = json.loads(text)
-    if found.pop("format") not in (FORMAT, TYPED_FORMAT, V0_4_FORMAT):
+    if found.pop("format") not in range(1, FORMAT + 1):
         raise CommandError(f"{place} was written by a newer version of kvnode")
     return found
 

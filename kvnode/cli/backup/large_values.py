@@ -122,7 +122,7 @@ async def _completed(
 async def _current_versions(
     source: Source, key: bytes, saved: SavedVersion
 ) -> Sequence[SavedVersion]:
-    """Return the versions that a key has now. Nodes before 0.5.0 can only confirm a saved one."""
+    """Return the versions that a key has now. Without the right to scan, confirm a saved one."""
     if (record := await source.own_record(key)) is None:
         return [saved] if await source.get(key) == saved.value else []
     return saved_contents(record).versions if record else []

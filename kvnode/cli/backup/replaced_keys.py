@@ -36,7 +36,7 @@ class RecordSource(Protocol):
         """Yield the pages of all records."""
 
     async def own_record(self, key: bytes, /) -> bytes | None:
-        """Return the record under a key itself, or None if the nodes are too old for that."""
+        """Return the record under a key itself, or None if the user may not scan for it."""
 
     async def key_page(self, key: bytes, cursor: bytes, /) -> tuple[list[SavedRecord], bytes, bool]:
         """Return a page of one key's records, the next cursor, and whether the page was latched."""
@@ -58,7 +58,7 @@ class _KeyRecords(NamedTuple):
         page = KeyPage(*await self.source.key_page(self.key, cursor or b""))
         if cursor:
             return page
-        if not page.is_latched:  # The node is older than 0.6.0, or its latch has no majority.
+        if not page.is_latched:  # The key's latch has no majority.
             if not await self.source.await_commands(self.key):
                 raise KeyChanged
             page = KeyPage(*await self.source.key_page(self.key, b""))

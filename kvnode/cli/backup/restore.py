@@ -43,11 +43,7 @@ from kvnode.cli.progress import Progress, progress
 from kvnode.cli.repair.losses import statuses_of
 from kvnode.core.versions.saved import (
     is_saved_header,
-    is_saved_typed,
-    packed,
-    saved_versions,
 )
-from kvproto.formats.expiry import requested_expiry
 from kvproto.formats.replica_answers import PENDING, UNREACHED
 
 
@@ -148,7 +144,6 @@ async def _restore_snapshot(
             for (space, name), point in zip(spaces, done, strict=True):
                 existing = client.topology.keyspaces.get(name)
                 keep = arguments.keep_settings and existing is not None
-                has_ttl = bool(space.ttl_ms or (existing and existing.ttl_ms))
                 restorer.has_changed_keyspaces |= await settings.restore(
                     client, space, name, keep_existing=arguments.keep_settings
                 )
@@ -156,7 +151,7 @@ async def _restore_snapshot(
                 store = client.keyspace(name).stored()
                 async with settings.limit_lifted(client, name, keep=keep):
                     await restorer.keyspace(
-                        space, store, shown, done=point.segments, has_ttl=has_ttl, cards=cards[name]
+                        space, store, shown, done=point.segments, cards=cards[name]
                     )
             for name, lost in restorer.conflicts(snapshot, names):
                 await client.keyspace(name).stored().restore_conflicts(lost)
@@ -245,7 +240,6 @@ class Restorer:
         shown: Progress,
         *,
         done: Mapping[int, int],
-        has_ttl: bool,
         cards: Container[bytes] | None = None,
     ) -> None:
         """Write the keys of a keyspace.
@@ -256,7 +250,6 @@ class Restorer:
             shown: The progress display.
             done: The segments to skip, by position, each with its number of keys. Their headers
                 are written nevertheless, and are not in that number.
-            has_ttl: Whether a node may apply a default TTL to values that have no expiry.
             cards: The cards of the large values whose parts are written, or None for all.
         """
         self.skipped += sum(done.values())
@@ -268,7 +261,7 @@ class Restorer:
                 if is_saved_header(key.versions):
                     with_headers.add(position)
                 elif not is_unused_part(key, cards):
-                    yield _with_explicit_expiry(key) if has_ttl else key
+                    yield key
 
         for positions in rounds:
             records = await self._read(space, [at for at in positions if at not in done])
@@ -348,14 +341,3 @@ def _summarise_failures(error: kvclient.Unavailable) -> str:
     return reasons and f"a request failed on every node that was tried: {reasons}"
 
 
-def _with_explicit_expiry(key: SavedRecord) -> SavedRecord:
-    """Replace an expiry of 0 with the explicit value for "never", because 0.2.0 nodes would restore
-    0 as the keyspace's default TTL.
-    """
-    if is_saved_typed(key.versions):
-        return key  # Those nodes refuse it in any case.
-    versions = (
-        one if one.is_deleted else one._replace(expires_ms=requested_expiry(one.expires_ms))
-        for one in saved_versions(key.versions)
-    )
-    return key._replace(versions=packed(versions))

@@ -8,8 +8,7 @@ member with its key's expiry, so that a restore skips the members of a key that 
 The index of a sorted set is computed from its members. The scan reads the stored index earlier than
 the members, so that index would lack every member whose score has changed in between.
 
-No clock is consulted. A keyspace whose typed keys are all deleted leaves no typed record, so
-release 0.2.0 can restore its backup.
+No clock is consulted.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ class KeyReader(Protocol):
         """Return the value that is stored under a key."""
 
     async def own_record(self, key: bytes, /) -> bytes | None:
-        """Return the record under a key itself, or None if the nodes are too old for that."""
+        """Return the record under a key itself, or None if the user may not scan for it."""
 
 
 class PartUsage:

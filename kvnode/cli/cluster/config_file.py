@@ -70,6 +70,9 @@ def warn_of_ignored_settings(cluster: LocalCluster) -> None:
     tls = None if cluster.certs is None else TLS.of(cluster.certs)
     try:
         known = admin_rpc.topology(cluster.addresses, tls=tls)
+    except admin_rpc.OldNodeError as error:
+        print(f"kvnode: {error}", file=sys.stderr)
+        return
     except CommandError:  # The nodes log the same warnings.
         return
     if known is None:

@@ -169,15 +169,12 @@ class Network:
         if not self._running:
             self._save()
             return
-        # Nodes before 0.6.0 cannot switch, but may have reached other regions through the relay
-        # from the start.
-        relayed = self._relay.opened() if self._relay.is_running() else set()
-        moving = {source for source, _ in {*self._cut_flows(), *self._delays_ms()} - relayed}
+        moving = {source for source, _ in (*self._cut_flows(), *self._delays_ms())}
         if late := self._wait_for(lambda node, used: used is not None or node.id not in moving):
             restart = command_line(f"restart {late}", self._directory)
             raise ClusterError(
-                f"{late} accepts no network faults, because it is still starting or runs an "
-                f"earlier release: try again, or run `{restart}`"
+                f"{late} accepts no network faults, because it is still starting: "
+                f"try again, or run `{restart}`"
             )
         self.apply()
 

@@ -40,7 +40,7 @@ def require_quorums(
         number: [numbers.get(peer.node, 0) for peer in each.peers if peer.state != "down"]
         for number, each in counted.items()
     }
-    unproven = {number: _unproven(topology, each) for number, each in counted.items()}
+    unproven = {number: each.unproven for number, each in counted.items()}
     full = {number for number, each in counted.items() if _is_full(each)}
     if not (lost := lost_quorums(topology, links, unproven, full)):
         if stopping:
@@ -55,9 +55,6 @@ def require_quorums(
     raise CommandError("; ".join((f"{verdict} in {where}", *causes)))
 
 
-def _unproven(topology: Topology, status: kv_pb2.Status) -> Sequence[int]:
-    """Return a node's unproven partitions. A release before 0.5.0 reports only their number."""
-    return status.unproven or range(topology.partitions if status.unproven_partitions else 0)
 
 
 def _is_full(status: kv_pb2.Status) -> bool:

@@ -353,9 +353,7 @@ def _by_directory(arguments: Arguments) -> tuple[str, list[Node]]:
     nodes = []
     for node in cluster.nodes.values():
         response = answers[node.address]
-        is_foreign = (
-            own and isinstance(response, kv_pb2.Status) and response.cluster_id not in (b"", own)
-        )
+        is_foreign = own and isinstance(response, kv_pb2.Status) and response.cluster_id != own
         if is_foreign or is_copy:
             response = admin_rpc.REFUSED  # The responding node does not belong to this directory.
         status = (
@@ -383,7 +381,7 @@ def _by_seeds(arguments: Arguments) -> tuple[str, list[Node]]:
     for member in known.members:
         response = answers[member.address]
         if isinstance(response, kv_pb2.Status) and (
-            response.cluster_id not in (b"", known.cluster_id) or response.node != member.id
+            response.cluster_id != known.cluster_id or response.node != member.id
         ):
             response = admin_rpc.REFUSED  # Another node has the member's address.
         status = response if isinstance(response, kv_pb2.Status) else None

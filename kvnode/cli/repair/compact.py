@@ -107,8 +107,6 @@ def _call(cluster_id: bytes, member: kv_pb2.Member, *, starts: bool) -> kv_pb2.C
         raise _NotCompacted("it is down")
     if response == admin_rpc.TIMED_OUT:
         raise _NotCompacted(f"no response within {terminal.seconds(RESPONSE_WAIT_S)}")
-    if response.startswith("UNIMPLEMENTED"):
-        raise _NotCompacted("it runs a release before 0.7.0; upgrade it first")
     raise _NotCompacted(response)
 
 

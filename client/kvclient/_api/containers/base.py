@@ -321,14 +321,11 @@ class Container(Generic[K, V]):
     def _update_of(
         self, given: Any, named: dict[str, Any], ttl: TTL, keep_ttl: Any, timeout: float | None
     ) -> tuple[Iterable[tuple[Key, Any]], Expiry]:
-        """Return the pairs that a mapping's `update` writes, and its expiry.
-
-        Up to 0.7.0, `keep_ttl` named a member. It still does wherever it cannot be the option.
-        """
-        is_alone = keep_ttl is True and given is None and not named and ttl is None
-        if is_alone or not isinstance(keep_ttl, bool):
-            named, keep_ttl = named | {"keep_ttl": keep_ttl}, False
-        return pairs_of(given, named, ttl=ttl, timeout=timeout), (ttl, keep_ttl)
+        """Return the pairs that a mapping's `update` writes, and its expiry."""
+        if not isinstance(keep_ttl, bool):
+            raise TypeError("keep_ttl must be True or False: to write that name, pass a dict")
+        pairs = pairs_of(given, named, ttl=ttl, keep_ttl=keep_ttl or None, timeout=timeout)
+        return pairs, (ttl, keep_ttl)
 
     def _write_groups(
         self,

@@ -487,8 +487,6 @@ class SequenceAccess(_Sized, Sequence[V]):
             return NotImplemented
         return self is other or list(iter(self)) == list(iter(other))
 
-    __hash__ = object.__hash__  # Released programs can use a handle as a key.
-
     def copy(self) -> deque[V]:
         """Read all items.
 

@@ -86,9 +86,7 @@ class ClusterNodes:
         """
         metric = metric.removeprefix("kvnode_").removesuffix("_total")
         node, series = self._node(name), f"kvnode_{quote(metric)}"
-        page = node.page(f"/metrics?name[]={series}&name[]={series}_total")
-        # The whole page is much slower to render, but a node before 0.4.0 cannot select metrics.
-        return figure(page if series in page else node.page("/metrics"), metric)
+        return figure(node.page(f"/metrics?name[]={series}&name[]={series}_total"), metric)
 
     @property
     def _open_routes(self) -> Routes:

@@ -16,7 +16,6 @@ from typing import NamedTuple
 from kvclient._base.key_names import Name
 from kvclient._calls.call_hook import CallKind
 from kvclient.testing.call_faults import callers, stacks
-from kvclient.testing.call_faults.callers import track_scheduling as track_scheduling
 from kvclient.testing.call_faults.stacks import Line
 
 READS = (CallKind.READ, CallKind.SCAN, CallKind.QUERY)
