@@ -753,9 +753,7 @@ class ListResponse(_message.Message):
     id: _builtins.int
     """Lists only: the id of the request."""
     in_token_range: _builtins.bool
-    """Whether the node applied `first_token` and `end_token`. Clients of 0.8.0 read this. A node of 0.8.0 that has a peer
-    older than 0.5.0 ignores a range that begins at token 0.
-    """
+    """Whether the node applied `first_token` and `end_token`. Only a node of 0.8.0 with a peer older than 0.5.0 does not."""
     ends_token_range: _builtins.bool
     """The page has reached `end_token`. Its `next` continues the scan from there."""
     throttled: _builtins.bool

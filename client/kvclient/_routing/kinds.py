@@ -76,9 +76,7 @@ FILL: Final = Kind("fill", flag=pb.PUT_EXPLICIT, may_restamp=False, needs_first_
 TOUCH: Final = Kind("touch", flag=pb.PUT_TOUCH)
 INCREMENT: Final = Kind("increment", flag=pb.PUT_INCREMENT)
 """A caller's increment. It is not sent itself, but added to its counter's next `COUNTER_TOTAL`."""
-COUNTER_TOTAL: Final = Kind(
-    "counter total", flag=pb.PUT_INCREMENT, may_restamp=False
-)
+COUNTER_TOTAL: Final = Kind("counter total", flag=pb.PUT_INCREMENT, may_restamp=False)
 """The sum of this client's increments of one counter. See `kvclient._routing.increments`."""
 CONDITIONAL_WRITE: Final = Kind(
     "conditional write",

@@ -114,8 +114,6 @@ class Refusal:
 _UNANSWERED = Refusal(Code.TIMEOUT, "timed out waiting for a response")
 
 
-
-
 def backoff_s(attempts: int, rng: Random, bounds: Bounds) -> float:
     """Return the backoff after `attempts` attempts: exponential, with full jitter."""
     cap = min(bounds.retry_most_ms, bounds.retry_first_ms * 2 ** min(attempts - 1, 16))

@@ -60,7 +60,14 @@ class CallStreams(Generic[ResponseT]):
         return stream
 
     def _open(self, address: str, *, is_retry: bool) -> CallStream[ResponseT]:
-        return CallStream(self._method, address, self._tls, self.cluster_id, versions=self.versions, is_retry=is_retry)
+        return CallStream(
+            self._method,
+            address,
+            self._tls,
+            self.cluster_id,
+            versions=self.versions,
+            is_retry=is_retry,
+        )
 
     def is_failing(self, address: str) -> bool:
         """Return whether other nodes should be preferred, and if so reconnect now and then."""

@@ -46,7 +46,11 @@ class CommandStreams(CallStreams[pb.CommandsResponse]):
     """
 
     def __init__(
-        self, engine: Engine, tls: TLS | None, versions: VersionGate, on_unwanted: Callable[[str, pb.PopClaims], None]
+        self,
+        engine: Engine,
+        tls: TLS | None,
+        versions: VersionGate,
+        on_unwanted: Callable[[str, pb.PopClaims], None],
     ) -> None:
         super().__init__(COMMANDS, tls, versions)
         self.engine, self.on_unwanted = engine, on_unwanted
@@ -100,7 +104,9 @@ class CommandStream(CallStream[pb.CommandsResponse]):
     def __init__(
         self, streams: CommandStreams, address: str, tls: TLS | None, *, is_retry: bool
     ) -> None:
-        super().__init__(COMMANDS, address, tls, streams.cluster_id, versions=streams.versions, is_retry=is_retry)
+        super().__init__(
+            COMMANDS, address, tls, streams.cluster_id, versions=streams.versions, is_retry=is_retry
+        )
         self.address, self._streams, engine = address, streams, streams.engine
         known = (each for each in engine.connections if each.address == address)
         self._node: NodeConnection = next(known, engine.connections[0])

@@ -286,5 +286,3 @@ class _ChangeAttempts:
             text = f"the cluster may or may not have been changed: {tried}"
             return Uncertain(text, replies=replies)
         return Unavailable(f"nothing was changed: {tried}", replies=replies)
-
-

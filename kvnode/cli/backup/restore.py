@@ -339,5 +339,3 @@ def _summarise_failures(error: kvclient.Unavailable) -> str:
             return ""
     reasons = "; ".join(f"{reason} ({', '.join(names)})" for reason, names in nodes.items())
     return reasons and f"a request failed on every node that was tried: {reasons}"
-
-

@@ -55,8 +55,6 @@ def require_quorums(
     raise CommandError("; ".join((f"{verdict} in {where}", *causes)))
 
 
-
-
 def _is_full(status: kv_pb2.Status) -> bool:
     return any(each.kind == ailments.FULL_DISK for each in status.ailments)
 

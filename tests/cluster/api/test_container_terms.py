@@ -117,11 +117,14 @@ def test_with_keep_ttl_every_write_sets_a_missing_ttl_and_keeps_an_existing_one(
             without.expire(math.inf)
 
 
-def test_update_takes_keep_ttl_for_a_field_where_it_cannot_be_the_option(kit):
+def test_update_writes_a_field_named_keep_ttl_only_from_a_dict(kit):
     with kit.client(timeout=30) as db:
-        db.hash("bytes").update(a=b"1", keep_ttl=b"2")
-        db.as_json().hash("json").update(keep_ttl=True)
-        assert (db.hash("bytes")["keep_ttl"], db.hash("json")["keep_ttl"]) == (b"2", b"true")
+        fields = db.hash("bytes")
+        for named in ({"a": b"1", "keep_ttl": b"2"}, {"keep_ttl": True}):
+            with pytest.raises(TypeError, match="pass a dict"):
+                fields.update(**named)
+        fields.update({"keep_ttl": b"2"})
+        assert dict(fields) == {b"keep_ttl": b"2"}
 
 
 def test_an_increment_that_renews_the_ttl_shares_no_write_with_those_that_keep_it(kit):

@@ -1,8 +1,4 @@
-"""Backups, imports and everyday commands keep their promises, on real nodes.
-
-These tests import nothing that 0.2.0 lacks, so they can run against that release and show which
-promises it breaks.
-"""
+"""Backups, imports and everyday commands keep their promises, on real nodes."""
 
 from __future__ import annotations
 

@@ -135,7 +135,7 @@ def test_a_refused_command_changes_nothing(local, run, monkeypatch):
     for groups in ("ring", "halfs", "n1,n2,n3", "n1, n2"):
         run(f"fault partition {groups}", status=2)
     run("kill n1 n3", status=1)
-    # A node of an earlier release confirms no routes.
+    # A node that is still starting has confirmed no routes.
     local.nodes["n2"].routes.path.with_suffix(".used").unlink()
     monkeypatch.setattr(network, "CONFIRM_S", 0)
     assert "restart n2" in run("fault isolate n1", status=1).err

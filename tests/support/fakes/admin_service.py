@@ -11,6 +11,7 @@ from typing import Protocol
 import grpc
 
 from kvproto import kv_pb2
+from kvproto.formats.reasons import REASON_TRAILER
 
 FAKE = (sys.executable, str(Path(__file__).with_name("node_process.py")))
 
@@ -67,7 +68,7 @@ class FakeNode:
 
 
 class Refusal(Exception):
-    """Raised by a handler to end the call with a gRPC status code and details."""
+    """Raised by a handler to end the call with a gRPC status code, details and any reason."""
 
 
 def _handler(answer: Callable[[bytes], _Message]) -> grpc.RpcMethodHandler[bytes, bytes]:
@@ -75,7 +76,9 @@ def _handler(answer: Callable[[bytes], _Message]) -> grpc.RpcMethodHandler[bytes
         try:
             return answer(data).SerializeToString()
         except Refusal as refusal:
-            context.abort(*refusal.args)
+            code, details, *reasons = refusal.args
+            context.set_trailing_metadata(tuple((REASON_TRAILER, str(x)) for x in reasons))
+            context.abort(code, details)
             raise
 
     return grpc.unary_unary_rpc_method_handler(answered)

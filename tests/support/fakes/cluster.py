@@ -17,6 +17,7 @@ from typing import Any
 import grpc
 from grpc import aio
 
+import kvclient
 from kvclient._routing import kinds
 from kvclient._routing.engine import Engine
 from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
@@ -24,6 +25,7 @@ from kvclient._routing.router import KeyspaceSettings, Topology
 from kvclient._sessions.session import Session, pack_pairs
 from kvclient.bounds import Bounds
 from kvproto import kv_pb2 as pb
+from kvproto.formats.reasons import REASON_TRAILER, Reason
 from tests.support.processes.nodes import free_base
 
 HOUR_MS = 3_600_000
@@ -149,6 +151,11 @@ class FakeNode(grpc.GenericRpcHandler):
         self.is_clock_off = False
         self.loses_conflict_pages = False
         self.waiting = 0
+        self.version = kvclient.__version__
+        self.linked: list[str] = []
+        """The peers that its status reports as up."""
+        self.statuses = 0
+        self.applies_token_ranges = True
         self.is_behind = False
         """Whether it has yet to hear of the latest topology."""
         self.hints = pb.Hints(node=self.id)
@@ -233,6 +240,7 @@ class FakeNode(grpc.GenericRpcHandler):
             if not isinstance(answer, pb.ListResponse):
                 await context.abort(*answer)
             answer.id = request.id
+            answer.in_token_range = self.applies_token_ranges
             await context.write(answer.SerializeToString())
 
     async def _topology(self, request: bytes, context: Any) -> bytes:
@@ -262,10 +270,13 @@ class FakeNode(grpc.GenericRpcHandler):
         return plan.SerializeToString()
 
     async def _status(self, request: bytes, context: Any) -> bytes:
+        self.statuses += 1
         hlc = 0 if self.is_clock_off else EPOCH_HLC
         status = pb.Status(
             node=self.id,
             state="up",
+            version=self.version,
+            peers=[{"node": each, "state": "up"} for each in self.linked],
             epoch=self.cluster.epoch,
             hlc=hlc,
             wall_ms=EPOCH_HLC >> 16,
@@ -312,7 +323,10 @@ class FakeNode(grpc.GenericRpcHandler):
         async for data in requests:
             request = pb.PipelineRequest.FromString(data)
             if request.cluster_id not in (b"", self.cluster.cluster_id):
-                await context.abort(grpc.StatusCode.PERMISSION_DENIED, "of another cluster")
+                trailers = ((REASON_TRAILER, Reason.OTHER_CLUSTER.value),)
+                await context.abort(
+                    grpc.StatusCode.PERMISSION_DENIED, "of another cluster", trailers
+                )
             response = self._response()
             owes_topology |= request.epoch < self.cluster.epoch
             self.frames += 1

@@ -14,6 +14,7 @@ from kvclient._routing.engine import Engine
 from kvclient._routing.operation import NodeConnection
 from kvclient._transport import call_streams
 from kvclient._transport.command_attempts import CommandAttempts
+from kvclient._transport.version_gate import VersionGate
 from kvclient.bounds import BOUNDS
 from kvproto import kv_pb2 as pb
 from kvproto.formats.timestamps import LOGICAL_BITS
@@ -41,6 +42,13 @@ class _SkippingLoop(asyncio.SelectorEventLoop):
         return []
 
 
+class OpenGate(VersionGate):
+    """Admits every node, without a request."""
+
+    async def check(self, *_, **__):
+        pass
+
+
 class Node:
     """A node that gives every request with commands the same answer.
 
@@ -48,18 +56,14 @@ class Node:
         answer: A list of replies, `DIES`, `FREEZES`, or the StreamEnded with which dialling fails.
         run_s: How long the commands take.
         round_trip_s: How long any response takes.
-        is_old: Whether the node behaves as releases before 0.7.0 do.
-        recognises_takes: As in `CommandsResponse`.
         fields: Further fields of the responses.
     """
 
     is_writable = True
 
-    def __init__(
-        self, answer, *, run_s=0, round_trip_s=0.001, is_old=False, recognises_takes=False, **fields
-    ):
+    def __init__(self, answer, *, run_s=0, round_trip_s=0.001, **fields):
         self.answer, self.run_s, self.round_trip_s = answer, run_s, round_trip_s
-        self.is_old, self.recognises_takes, self.fields = is_old, recognises_takes, fields
+        self.fields = fields
         self.is_frozen = False
         self._unread = []
         self.messages = []
@@ -113,10 +117,9 @@ class Node:
 
     def _respond(self, fields):
         self.received_at = now = asyncio.get_running_loop().time()
-        response = pb.CommandsResponse(**fields, recognises_takes=self.recognises_takes)
-        if not self.is_old:
-            response.wall_ms = _EPOCH_MS + int(1_000 * now)
-            response.hlc = response.wall_ms << LOGICAL_BITS
+        response = pb.CommandsResponse(**fields)
+        response.wall_ms = _EPOCH_MS + int(1_000 * now)
+        response.hlc = response.wall_ms << LOGICAL_BITS
         self._responses.put_nowait(response.SerializeToString())
 
     async def read(self):
@@ -155,6 +158,7 @@ class Connection:
         engine.clock.observe(now_ms << LOGICAL_BITS, now_ms, self.time())
         members = [SimpleNamespace(address=each.address, id=each.node) for each in nodes]
         self.monitor, self.topology = SimpleNamespace(), SimpleNamespace(members=members)
+        self.versions = OpenGate(None)
         self.commands = CommandAttempts(self)
 
     async def rediscover(self, _):

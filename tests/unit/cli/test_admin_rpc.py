@@ -52,3 +52,16 @@ def test_an_rpc_error_is_returned_with_its_status_name() -> None:
         request = kv_pb2.GetStatusRequest()
         answers = admin_rpc.call_all([node.address], "NoSuch", request, kv_pb2.Status.FromString)
     assert str(answers[node.address]).startswith("UNIMPLEMENTED")
+
+
+def test_a_node_older_than_0_8_0_is_refused_and_receives_no_other_request():
+    started = []
+    more = {"StartRepair": lambda data: started.append(data) or kv_pb2.Repair()}
+    with (
+        FakeNode(kv_pb2.Status(node="n2", version="0.7.0"), more=more) as old,
+        pytest.raises(admin_rpc.OldNodeError, match=r"n2 at .* 0\.7\.0"),
+    ):
+        admin_rpc.call_all(
+            [old.address], "StartRepair", kv_pb2.StartRepairRequest(), kv_pb2.Repair.FromString
+        )
+    assert started == []

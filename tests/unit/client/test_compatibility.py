@@ -9,6 +9,12 @@ from tests.support.processes.releases import LATEST, ROOT, unpack
 
 pytestmark = pytest.mark.slow
 
+REMOVED = {
+    # The manual of 0.8.0 lists these arguments as ignored.
+    "kvclient.bounds.Bounds.key_bytes",
+}
+"""The deliberate removals, each of which the changelog lists with its upgrade step."""
+
 
 def load(tree):
     paths = [tree / "client", tree / "proto"]
@@ -21,6 +27,7 @@ def breaks(released, tree):
         each.explain()
         for each in griffe.find_breaking_changes(released, load(tree))
         if each.kind is not griffe.BreakageKind.ATTRIBUTE_CHANGED_VALUE
+        and each.obj.path not in REMOVED
     ]
 
 

@@ -75,16 +75,8 @@ def test_every_error_survives_copying_and_pickling(kind: type[errors.KVError]) -
         assert pickle.loads(pickle.dumps(error)).results[b"b"] == WRITTEN
 
 
-def test_pickled_reason_needs_no_class_that_an_earlier_release_lacks() -> None:
+def test_pickled_reason_of_a_later_release_is_read_as_other() -> None:
     data = pickle.dumps(errors.with_reason(errors.Unavailable("why"), Reason.NOT_RESPONDING))
     assert b"kvproto" not in data
     assert pickle.loads(data).reason is Reason.NOT_RESPONDING
     assert pickle.loads(data.replace(b"not_resp", b"new_resp")).reason is Reason.OTHER
-
-
-def test_write_result_that_release_0_5_has_pickled_can_be_loaded() -> None:
-    data = (
-        b"\x80\x03ckvclient\nWriteResult\nq\x00)\x81q\x01]q\x02(C\x01"
-        b"cq\x03X\x02\x00\x00\x00n1q\x04\x85q\x05K\x07eb."
-    )
-    assert pickle.loads(data) == kvclient.WriteResult(b"c", ("n1",), 7, is_weak=False)

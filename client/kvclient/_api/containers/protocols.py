@@ -487,6 +487,8 @@ class SequenceAccess(_Sized, Sequence[V]):
             return NotImplemented
         return self is other or list(iter(self)) == list(iter(other))
 
+    __hash__ = None  # type: ignore[assignment]
+
     def copy(self) -> deque[V]:
         """Read all items.
 

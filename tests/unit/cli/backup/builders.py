@@ -77,5 +77,5 @@ async def restore(site, folder, records):
     keyspace, store = space("default", folder.add(b"".join(map(packed, records)))[0]), Store(site)
     point = await find_resume_point(folder, keyspace, store.saved())
     shown = Lines("restored", 0)
-    await Restorer(folder).keyspace(keyspace, store, shown, done=point.segments, has_ttl=True)
+    await Restorer(folder).keyspace(keyspace, store, shown, done=point.segments)
     return point, store.taken

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 import os
 import stat
 from dataclasses import replace
@@ -269,25 +271,13 @@ def test_a_freshly_formatted_disk_takes_a_backup(tmp_path):
         {"home": "us"},
     ],
 )
-def test_only_a_snapshot_with_a_new_setting_needs_the_format_of_0_4_0(tmp_path, settings):
+def test_a_snapshot_keeps_each_setting_of_a_keyspace(tmp_path, settings):
     folder, usual = BackupFolder(tmp_path), snapshot("1")
     saved = replace(usual, keyspaces=(replace(usual.keyspaces[0], **settings),))
 
     with folder.written():
         folder.save(saved)
 
-    text = (tmp_path / "snapshots" / "1.json").read_text()
-    assert f'"format": {3 if settings else 1},' in text
-    for name in (
-        "isolate_commands",
-        "feed_s",
-        "notify_keyspace_events",
-        "max_bytes",
-        "evict",
-        "consistency",
-        "home",
-    ):
-        assert (name in text) is (name in settings)
     assert folder.load("1") == saved
 
 
@@ -318,3 +308,18 @@ def test_a_snapshot_that_cannot_be_opened_keeps_all_segments_and_fails_no_backup
 
     assert len(files(folder.path)) == 1
     assert str(unopenable) in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("number", [1, 2])
+def test_a_snapshot_of_an_earlier_format_has_the_defaults_of_the_later_settings(tmp_path, number):
+    folder, saved = BackupFolder(tmp_path), snapshot("1")
+    with folder.written():
+        folder.save(saved)
+    file = tmp_path / "snapshots" / "1.json"
+    fields = json.loads(file.read_text().rsplit("\n", 2)[0]) | {"format": number}
+    first = ("name", "n", "r", "w", "sloppy", "resolve", "ttl_ms", "durability", "keys", "segments")
+    fields["keyspaces"] = [{name: each[name] for name in first} for each in fields["keyspaces"]]
+    text = json.dumps(fields)
+    file.write_text(f"{text}\n{hashlib.sha256(text.encode()).hexdigest()}\n")
+
+    assert folder.load("1") == saved

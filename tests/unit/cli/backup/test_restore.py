@@ -24,7 +24,6 @@ from kvnode.core.versions import saved
 from kvnode.core.versions.saved import SavedVersion
 from kvnode.runtime import uploads
 from kvproto.formats import parts
-from kvproto.formats.expiry import NEVER
 from kvproto.formats.reserved import LEASE_KEY_MARK
 from kvproto.transport.status import Code, Status, StreamEnded
 from tests.support.fakes.closing import NEVER_CLOSED
@@ -51,7 +50,7 @@ def test_restore_sends_all_keys_and_counts_the_expired_ones(
     store, restoring = Store(), Restorer(folder)
 
     shown = Lines("restored", 3)
-    asyncio.run(restoring.keyspace(space("carts", name), store, shown, done={}, has_ttl=False))
+    asyncio.run(restoring.keyspace(space("carts", name), store, shown, done={}))
 
     assert store.taken == [keys]
     assert (restoring.keys, restoring.expired) == (2, 1)
@@ -100,11 +99,9 @@ def resume_point(folder, keyspace, present, cards=None):
     return asyncio.run(find_resume_point(folder, keyspace, listing(), cards))
 
 
-def restore(folder, keyspace, done, *, has_ttl=False, cards=None):
+def restore(folder, keyspace, done, *, cards=None):
     store, shown = Store(), Lines("restored", 0)
-    asyncio.run(
-        Restorer(folder).keyspace(keyspace, store, shown, done=done, has_ttl=has_ttl, cards=cards)
-    )
+    asyncio.run(Restorer(folder).keyspace(keyspace, store, shown, done=done, cards=cards))
     return [key for request in store.taken for key in request]
 
 
@@ -197,15 +194,6 @@ def test_only_parts_that_a_live_manifest_or_the_conflict_log_refers_to_are_resto
     for present in (needed, needed + parts_of(replaced)):  # An earlier release wrote all parts.
         assert resume_point(folder, keyspace, present, cards).has_all_values
     assert not resume_point(folder, keyspace, needed[1:], cards).has_all_values
-
-
-def test_no_expiry_is_spelled_out_for_a_keyspace_with_a_ttl(folder):
-    keyspace = saved_space(folder, [[record(0), record(1, expires_ms=1 << 50)]])
-
-    written = restore(folder, keyspace, {}, has_ttl=True)
-
-    assert written == [record(0, expires_ms=NEVER), record(1, expires_ms=1 << 50)]
-    assert resume(folder, keyspace, written) == {}
 
 
 def test_settled_conflicts_go_to_the_keyspaces_that_are_restored(folder: BackupFolder) -> None:

@@ -14,6 +14,7 @@ from kvnode.cli.commands import COMMANDS
 from kvnode.cli.errors import CommandError, UsageError
 from kvnode.runtime.settings import config
 from kvnode.runtime.topology_codec import encode_topology
+from kvproto.formats.reasons import Reason
 from tests.support.certificates import Authority
 from tests.support.fakes.admin_service import FakeNode, Refusal
 from tests.support.processes.nodes import free_base
@@ -77,7 +78,7 @@ def test_join_at_a_members_address_says_how_to_reuse_it(seed: str, tmp_path: Pat
 
 def test_join_without_certificates_says_where_they_belong(tmp_path: Path) -> None:
     def refuse(_):
-        raise Refusal(grpc.StatusCode.UNAUTHENTICATED, "this node requires TLS: … --certs")
+        raise Refusal(grpc.StatusCode.UNAUTHENTICATED, "use --certs", Reason.TLS_REQUIRED)
 
     with FakeNode(more={"GetTopology": refuse}) as node, pytest.raises(CommandError) as caught:
         made(tmp_path / "cluster.toml", "--join", node.address, "--address", "h:7")

@@ -179,14 +179,6 @@ def test_a_change_that_no_node_confirms_is_uncertain(
         db.create_keyspace("carts", timeout=1.0)
 
 
-def test_a_change_on_older_nodes_fails_with_a_message_about_their_version(
-    db: kvclient.Client, cluster: FakeCluster
-) -> None:
-    refuse(cluster, grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
-    with pytest.raises(kvclient.Unavailable, match="n1: this node's version does not support"):
-        db.create_keyspace("carts", timeout=1)
-
-
 def test_a_put_is_retried_elsewhere_if_a_node_does_not_know_a_new_keyspace_yet(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
@@ -224,7 +216,6 @@ def test_a_change_whose_reply_was_lost_is_uncertain_even_if_the_next_login_fails
 
 
 FINAL_REFUSALS = {
-    "older node": (Code.INVALID_ARGUMENT, "this node does not support the topology change None"),
     "invalid": (Code.INVALID_ARGUMENT, "keyspace carts already exists"),
     "unknown": (Code.NOT_FOUND, "no such keyspace"),
     "stale": (Code.ABORTED, "the cluster has changed"),
@@ -297,13 +288,3 @@ def test_a_refused_restore_is_uncertain_after_an_unanswered_request(first, outco
     with pytest.raises(kvclient.UnknownKeyspace) as caught:
         asyncio.run(scan_pages.restore_page(cluster, request, 30.0))
     assert caught.value.outcome == outcome
-
-
-def test_a_node_that_does_not_know_isolate_commands_is_reported_as_too_old(
-    db: kvclient.Client, cluster: FakeCluster
-) -> None:
-    refusal = "this node does not support the topology change None"
-    refuse(cluster, grpc.StatusCode.INVALID_ARGUMENT, refusal)
-    for call in (db.create_keyspace, db.alter_keyspace):
-        with pytest.raises(kvclient.Unavailable, match="isolate_commands needs version"):
-            call("cache", isolate_commands=False)

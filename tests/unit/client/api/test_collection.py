@@ -10,7 +10,7 @@ import pytest
 
 import kvclient
 from kvproto import kv_pb2 as pb
-from tests.support.fakes.cluster import FakeCluster, Refuse, Row
+from tests.support.fakes.cluster import FakeCluster
 
 
 def test_a_collection_is_used_like_a_keyspace(db: kvclient.Client, cluster: FakeCluster) -> None:
@@ -50,26 +50,6 @@ def test_batches_keep_keys_in_collections_apart_from_plain_keys(
     db.collection("room").put_many({b"k%d" % number: b"w" for number in range(50)})
     assert db.get_many([b"k7"]) == [b"v"]
     assert db.collection("room").get_many([b"k7"]) == [b"w"]
-
-
-@pytest.mark.slow
-def test_a_node_that_does_not_support_collections_is_skipped(
-    db: kvclient.Client, cluster: FakeCluster
-) -> None:
-    """An older node rejects the unknown flag, so it never mistakes the key for a plain one."""
-
-    def of_old(row: Row) -> Refuse | None:
-        if row.node == "n3" or not row.flags & pb.IN_COLLECTION:
-            return None
-        return Refuse(pb.INVALID_REQUEST, message=f"flags {row.flags} are not known here")
-
-    cluster.script(of_old)
-    room = db.collection("room:7")
-    room.put("a", b"1")
-    assert room.get("a") == b"1"
-    cluster.script(lambda row: Refuse(pb.INVALID_REQUEST, message="flags 8 are not known here"))
-    with pytest.raises(kvclient.Unavailable, match="upgrade"):
-        room.put("a", b"2", timeout=1.0)
 
 
 def test_the_key_length_limit_covers_the_collection_name_and_the_key(db: kvclient.Client) -> None:

@@ -9,7 +9,6 @@ import kvclient
 from kvclient._calls.commands import request_of
 from kvclient._calls.pipeline import Pipeline
 from kvproto import kv_pb2 as pb
-from kvproto.formats.reasons import Reason
 from kvproto.formats.timestamps import ms_of_hlc
 from tests.support.fakes.command_nodes import DIES, FREEZES, Node, on_nodes
 
@@ -165,33 +164,10 @@ def test_an_item_that_arrives_after_its_caller_has_left_is_given_back():
     assert not any(each.HasField("confirmed") for each in node.messages)
 
 
-@pytest.mark.parametrize("ages", [(False, True), (True, False)], ids=["to old", "from old"])
-def test_a_pop_is_not_repeated_if_either_node_is_too_old_to_know_its_id(ages):
-    _, other = nodes = Node(DIES, is_old=ages[0]), Node(ONE, is_old=ages[1])
-    error, _ = run(nodes, "LPOP k", timeout_s=1)
-    assert (type(error), other.requests) == (kvclient.Uncertain, [])
-
-
 @pytest.mark.parametrize("command", ["LMOVE k to LEFT RIGHT", "SPOP k", "BZPOPMIN k 1"])
-@pytest.mark.parametrize(("first", "second"), [(True, True), (True, False), (False, True)])
-def test_a_move_or_the_pop_of_a_member_is_repeated_only_among_nodes_that_recognise_it(
-    command, first, second
-):
-    nodes = Node(DIES, recognises_takes=first), Node(ONE, recognises_takes=second)
+def test_a_move_or_the_pop_of_a_member_is_repeated_under_its_call_id(command):
+    nodes = Node(DIES), Node(ONE)
     result, _ = run(nodes, command, timeout_s=2)
-    assert bool(nodes[0].requests[0].attempt.call_id) == first
-    if first and second:
-        assert (result, nodes[1].requests[0].attempt.number) == (1, 1)
-    else:
-        assert (type(result), nodes[1].requests) == (kvclient.Uncertain, [])
-
-
-@pytest.mark.parametrize(
-    ("command", "terms"), [("HSET k f v", {"ttl": 60}), ("HLEN k", {"r": 1})], ids=["ttl", "r"]
-)
-def test_a_node_that_would_ignore_ttl_or_r_does_not_get_the_call(command, terms):
-    old = Node(ONE, is_old=True)
-    assert run([old, Node(ONE)], command, **terms)[0] == 1
-    error, _ = run([old], command, **terms)
-    assert (type(error), error.reason) == (kvclient.Unavailable, Reason.UNSUPPORTED_COMMANDS)
-    assert old.requests == []
+    (first,), (retry,) = (node.requests for node in nodes)
+    assert (result, retry.attempt.number) == (1, 1)
+    assert retry.attempt.call_id == first.attempt.call_id != b""

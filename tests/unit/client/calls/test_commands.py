@@ -14,7 +14,6 @@ from kvproto.transport.status import Code, StreamEnded
 from tests.support.fakes.command_nodes import DIES, Node, on_nodes
 
 DOWN = StreamEnded(Code.UNAVAILABLE, "cannot connect")
-OLD = StreamEnded(Code.UNIMPLEMENTED, "unknown method")
 ONE = pb.CommandReply(integer=1)
 
 
@@ -37,7 +36,7 @@ def run(commands, *answers, **options):
 @pytest.mark.parametrize(
     "command",
     [
-        "RPUSH k a", "spop k", "BLMOVE k d LEFT LEFT 0", "HINCRBY k f 1", "ZADD k GT 1 a 2 b",
+        "RPUSH k a", "spop k 2", "HINCRBY k f 1", "ZADD k GT 1 a 2 b",
         "SET k v NX", "XADD k * f v", "LTRIM k 1 -1", "EVAL script 0",
     ],
 )  # fmt: skip
@@ -91,7 +90,7 @@ def test_an_idempotent_write_is_not_repeated_if_its_reply_must_be_exact():
 
 
 def test_a_push_goes_to_the_next_node_while_it_has_certainly_not_run():
-    assert run(["RPUSH k a"], DOWN, OLD, [NO_QUORUM], [ONE]) == ([1], [2, 3])
+    assert run(["RPUSH k a"], DOWN, [NO_QUORUM], [ONE]) == ([1], [1, 2])
 
 
 def test_a_pipeline_is_not_repeated_once_one_of_its_pushes_has_run():
@@ -107,13 +106,6 @@ def test_a_refusal_after_an_unknown_outcome_is_uncertain():
 def test_an_error_that_every_node_would_return_is_final():
     (result,), tried = run(["HSET k f v"], [DENIED], [ONE])
     assert (type(result), result.outcome, tried) == (kvclient.PermissionDenied, "not applied", [0])
-
-
-def test_old_nodes_are_each_tried_and_the_error_says_to_upgrade():
-    (result,), tried = run(["HGET k f"], OLD, OLD)
-    assert (type(result), tried) == (kvclient.Unavailable, [])
-    assert [each.node for each in result.replies] == ["n0", "n1"]
-    assert "upgrade all nodes" in str(result)
 
 
 def test_an_unavailable_write_ends_as_not_applied_and_names_the_nodes():

@@ -1,10 +1,8 @@
-"""A listing of many collections returns each entry once, whichever nodes answer its pages."""
+"""A listing of many collections returns each entry once, wherever it is resumed."""
 
 from __future__ import annotations
 
 import itertools
-
-import pytest
 
 from kvclient._calls.entry_position import EntryPosition
 from kvproto import kv_pb2 as pb
@@ -15,26 +13,12 @@ ENTRIES = [(name, b"%d" % n) for at, name in enumerate(NAMES) for n in range(1 +
 PAGE = 3
 
 
-def answer(requested, *, is_old):
+def answer(requested):
     """Return a page as a node does. A cursor is an index into ENTRIES."""
     rest = list(range(int(requested.cursor or 0), len(ENTRIES)))
-    if requested.collection:
-        assert (requested.what, requested.prefix, requested.with_entries) == (
-            pb.LIST_ITEMS,
-            b"",
-            False,
-        )
-        rest = [at for at in rest if ENTRIES[at][0] == requested.collection]
-        rows = [pb.ListEntry(key=ENTRIES[at][1]) for at in rest[:PAGE]]
-        rest = rest[PAGE:]
-    elif is_old:
-        names = dict.fromkeys(ENTRIES[at][0] for at in rest[:PAGE])
-        rows = [pb.ListEntry(key=name) for name in names]
-        rest = [at for at in rest if ENTRIES[at][0] not in names]
-    else:
-        assert requested.with_entries
-        rows = [pb.ListEntry(collection=ENTRIES[at][0], key=ENTRIES[at][1]) for at in rest[:PAGE]]
-        rest = rest[PAGE:]
+    assert requested.with_entries
+    rows = [pb.ListEntry(collection=ENTRIES[at][0], key=ENTRIES[at][1]) for at in rest[:PAGE]]
+    rest = rest[PAGE:]
     return pb.ListResponse(entries=rows, next=b"%d" % rest[0] if rest else b"")
 
 
@@ -43,25 +27,19 @@ def begin(cursor=None):
     return EntryPosition(request, cursor=cursor)
 
 
-def entries(position, ages):
+def entries(position):
     while True:
         if (entry := position.next_entry()) is not None:
             yield entry.collection, entry.key
         elif (requested := position.next_request()) is not None:
-            position.accept_page(answer(requested, is_old=next(ages)))
+            position.accept_page(answer(requested))
         else:
             return
 
 
-@pytest.mark.parametrize("pattern", list(itertools.product([False, True], repeat=3)))
-def test_a_listing_resumed_at_any_entry_returns_each_once_from_old_and_new_nodes(pattern):
-    ages = itertools.cycle(pattern)
+def test_a_listing_resumed_at_any_entry_returns_each_once():
     for count in range(len(ENTRIES) + 2):
         position = begin()
-        first = list(itertools.islice(entries(position, ages), count))
-        assert first + list(entries(begin(position.cursor), ages)) == ENTRIES
+        first = list(itertools.islice(entries(position), count))
+        assert first + list(entries(begin(position.cursor))) == ENTRIES
     assert position.cursor == ""
-
-
-def test_new_nodes_need_one_request_per_page():
-    assert list(entries(begin(), iter([False] * (len(ENTRIES) // PAGE)))) == ENTRIES

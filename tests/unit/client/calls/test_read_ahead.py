@@ -28,7 +28,7 @@ class Nodes:
     engine = SimpleNamespace(router=SimpleNamespace(owners_of=[()]))
 
     def __init__(self):
-        self.is_old = self.is_busy = False
+        self.is_busy = False
         self.fails_from = None
         self.in_flight = self.most_in_flight = self.returned = 0
         self._chance = Random(2)
@@ -41,7 +41,7 @@ class Nodes:
                 await asyncio.sleep(0)
         finally:
             self.in_flight -= 1
-        first, end = (0, 0) if self.is_old else (request.first_token, request.end_token)
+        first, end = request.first_token, request.end_token
         start = max(request.cursor, first.to_bytes(8))
         if self.fails_from is not None and start >= self.fails_from:
             raise Unavailable("no quorum")
@@ -50,7 +50,6 @@ class Nodes:
         page = pb.ListResponse(
             count=len(keys[:_PAGE]),
             next=keys[_PAGE] if len(keys) > _PAGE else stop,
-            in_token_range=bool(first or end),
             ends_token_range=bool(stop) and len(keys) <= _PAGE,
             throttled=self.is_busy,
         )
@@ -102,9 +101,8 @@ async def test_the_cursor_of_every_page_resumes_right_after_it(nodes):
             assert await keys(nodes, cursor=page.next) == TOKENS[done:]
 
 
-@pytest.mark.parametrize("reason", ["is_old", "is_busy"])
-async def test_an_older_or_busy_cluster_gets_one_request_at_a_time(nodes, reason):
-    setattr(nodes, reason, True)
+async def test_a_busy_cluster_gets_one_request_at_a_time(nodes):
+    nodes.is_busy = True
     assert await keys(nodes) == TOKENS
     assert nodes.most_in_flight == 1
 

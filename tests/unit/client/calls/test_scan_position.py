@@ -109,7 +109,7 @@ def test_a_range_requests_no_more_rows_than_its_limit(
 @pytest.mark.slow
 def test_a_scan_skips_nodes_that_cannot_serve_it(db: kvclient.Client, cluster: FakeCluster) -> None:
     for node in cluster.nodes[:2]:
-        node.on_list = lambda _: (grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
+        node.on_list = lambda _: (grpc.StatusCode.INTERNAL, "broken")
     assert list(db.collection(ROOM).keys()) == NAMES
     failure = pb.Failure(code=pb.UNAVAILABLE, message="1 of 2 owners")
     cluster.nodes[2].on_list = lambda _: pb.ListResponse(failure=failure)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvclient import Session, Unavailable, Uncertain
+from kvclient import Session, Uncertain
 from kvclient._routing.conditional import ConditionalOperation
 from kvclient._routing.retry import Code, Refusal
 from kvclient._sessions.session import pairs_of
@@ -174,15 +174,6 @@ def test_malformed_result_of_a_write_is_uncertain(bench):
     send(operation)
     bench.acknowledge(bench.connections[0], operation)
     assert isinstance(operation.error, Uncertain)
-
-
-def test_old_node_causes_an_error_that_says_to_upgrade(bench):
-    operation = start(bench)
-    send(operation)
-    refuse(bench, operation, Code.INVALID_REQUEST, reason=Reason.UNSUPPORTED_FLAGS)
-    bench.advance(6.0)
-    assert isinstance(operation.error, Unavailable)
-    assert "conditional calls: upgrade all nodes" in str(operation.error)
 
 
 def test_later_plain_put_carries_the_context_and_exceeds_the_version(bench):

@@ -185,7 +185,7 @@ def test_collection_keys_are_exported_in_token_format_2() -> None:
     with_one, without = (
         zlib.decompress(base64.urlsafe_b64decode(each)) for each in (session.export(), plain)
     )
-    assert (with_one[0], without[0]) == (2, 1)  # older clients read only format 1
+    assert (with_one[0], without[0]) == (2, 1)
 
 
 def test_resumed_watermark_keeps_its_order() -> None:

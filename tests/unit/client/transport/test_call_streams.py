@@ -11,6 +11,7 @@ from kvclient.errors import InvalidRequest, Overloaded, UnknownKeyspace
 from kvproto import kv_pb2 as pb
 from kvproto.transport.messages import MESSAGE_BYTES_MAX
 from kvproto.transport.status import Code, StreamEnded, Unanswered
+from tests.support.fakes.command_nodes import OpenGate
 
 
 class FakeConnection:
@@ -51,7 +52,7 @@ def connection(monkeypatch):
 
 def test_concurrent_requests_share_one_write_and_a_cancelled_one_is_not_sent(connection):
     async def test():
-        stream = CallStreams(SCANS, None).stream_to("node:1")
+        stream = CallStreams(SCANS, None, OpenGate(None)).stream_to("node:1")
         first, cancelled, last = (stream.call(pb.ListRequest()) for _ in range(3))
         cancelled.cancel()
         assert [each.id for each in await connection.writes.get()] == [1, 3]
@@ -65,7 +66,7 @@ def test_concurrent_requests_share_one_write_and_a_cancelled_one_is_not_sent(con
 
 def test_final_error_is_returned_and_any_other_failure_is_raised(connection):
     async def test():
-        stream = CallStreams(SCANS, None).stream_to("node:1")
+        stream = CallStreams(SCANS, None, OpenGate(None)).stream_to("node:1")
         final, overloaded, unanswered = (stream.call(pb.ListRequest()) for _ in range(3))
         await connection.writes.get()
         connection.respond(id=1, failure=pb.Failure(code=pb.UNKNOWN_KEYSPACE))
@@ -83,7 +84,7 @@ def test_final_error_is_returned_and_any_other_failure_is_raised(connection):
 
 def test_request_fails_if_its_stream_is_stopped_before_it_has_connected(connection):
     async def test():
-        streams = CallStreams(SCANS, None)
+        streams = CallStreams(SCANS, None, OpenGate(None))
         page = streams.stream_to("node:1").call(pb.ListRequest())
         streams.stop()
         with pytest.raises(StreamEnded) as ended:
@@ -94,7 +95,7 @@ def test_request_fails_if_its_stream_is_stopped_before_it_has_connected(connecti
 
 
 async def test_request_that_is_too_large_is_refused_without_ending_the_stream(connection):
-    stream = CallStreams(SCANS, None).stream_to("node:1")
+    stream = CallStreams(SCANS, None, OpenGate(None)).stream_to("node:1")
     assert isinstance(
         await stream.call(pb.ListRequest(start=bytes(MESSAGE_BYTES_MAX))), InvalidRequest
     )
@@ -104,7 +105,7 @@ async def test_request_that_is_too_large_is_refused_without_ending_the_stream(co
 
 async def test_cancelled_call_of_the_feed_is_cancelled_at_the_node(connection):
     connection.request_type = pb.ChangesRequest
-    page = CallStreams(FEEDS, None).stream_to("node:1").call(pb.ChangesRequest())
+    page = CallStreams(FEEDS, None, OpenGate(None)).stream_to("node:1").call(pb.ChangesRequest())
     await connection.writes.get()
     page.cancel()
     assert await connection.writes.get() == [pb.ChangesRequest(id=1, cancel=True)]
@@ -113,7 +114,7 @@ async def test_cancelled_call_of_the_feed_is_cancelled_at_the_node(connection):
 @pytest.fixture
 def commands(connection):
     connection.request_type, connection.response_type = pb.CommandsRequest, pb.CommandsResponse
-    streams = CallStreams(COMMANDS, None)
+    streams = CallStreams(COMMANDS, None, OpenGate(None))
     streams.cluster_id = b"ours"
     return streams
 
