@@ -11,7 +11,6 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import math
 import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -88,8 +87,6 @@ class Pipeline:
             for each, is_read in pairs
         ]
         self.is_blocking = len(commands) == 1 and may_block(commands[0])
-        self.response_timeout_s = math.inf
-        """How long a blocking command that cannot be repeated waits for a suspected node."""
         self.call_id = b""
         """Set while a retry would recognise all earlier attempts."""
         if repeat_writes and takes_call_id(commands):
@@ -235,9 +232,8 @@ class Pipeline:
             self._began = self._began or latest
             if self.can_resume:
                 self._describe(request.attempt, min(self._began, latest))
-        give_up_s = 0 if self.can_resume else self.response_timeout_s
         answer = stream.attempt(
-            request, deadline, key=self._key, give_up_s=give_up_s,
+            request, deadline, key=self._key, may_give_up=self.can_resume,
             least_s=self._least_s, is_blocking=self.is_blocking, is_pop=self._is_pop,
             may_write=bool(self.written_keys) or self.is_blocking,
         )  # fmt: skip

@@ -30,7 +30,7 @@ _HEARTBEAT_ID = 0
 
 
 class _Call(NamedTuple):
-    give_up_s: float
+    may_give_up: bool
     is_blocking: bool
     key: bytes
 
@@ -166,7 +166,7 @@ class CommandStream(CallStream[pb.CommandsResponse]):
         deadline: float,
         *,
         key: bytes = b"",
-        give_up_s: float = 0,
+        may_give_up: bool = True,
         least_s: float = 0,
         is_blocking: bool = False,
         is_pop: bool = False,
@@ -178,7 +178,7 @@ class CommandStream(CallStream[pb.CommandsResponse]):
             request: The request.
             deadline: A time of the event loop.
             key: The key by which the call was routed.
-            give_up_s: The call fails if a suspected node has sent nothing for this long.
+            may_give_up: Whether the call fails once its node is suspected.
             least_s: The least allowance.
             is_blocking: Whether the call is meant to wait at the node.
             is_pop: Whether its response can have claims.
@@ -193,7 +193,7 @@ class CommandStream(CallStream[pb.CommandsResponse]):
         answer = self.call(request, deadline)
         if answer.done():
             return answer
-        self._calls[request.id] = _Call(give_up_s, is_blocking, key)
+        self._calls[request.id] = _Call(may_give_up, is_blocking, key)
         self._streams.keys_in_use[key] += 1
         link.busy_calls += not is_blocking
         if is_pop:
@@ -207,7 +207,7 @@ class CommandStream(CallStream[pb.CommandsResponse]):
         if link.gives_up(now):
             self._wake(_SILENT)
             for number, call in self._calls.items():
-                if now - link.sent_at >= call.give_up_s:
+                if call.may_give_up:
                     self._fail(number, _SILENT)
         elif link.is_answered and self._waiting and now >= link.sent_at + link.heartbeat_s:
             self._send_heartbeat(now)

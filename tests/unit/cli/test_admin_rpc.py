@@ -6,6 +6,8 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
+import pytest
+
 from kvnode.cli import admin_rpc
 from kvproto import kv_pb2
 from tests.support.fakes.admin_service import FakeNode

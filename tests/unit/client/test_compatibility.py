@@ -9,9 +9,9 @@ from tests.support.processes.releases import LATEST, ROOT, unpack
 
 pytestmark = pytest.mark.slow
 
-REMOVED = {
-    # The manual of 0.8.0 lists these arguments as ignored.
-    "kvclient.bounds.Bounds.key_bytes",
+REMOVED_ARGUMENTS = {
+    ("kvclient.bounds.Bounds.__init__", name)
+    for name in ("key_bytes", "keyspace_bytes", "value_bytes", "timeout_s", "ttl_s")
 }
 """The deliberate removals, each of which the changelog lists with its upgrade step."""
 
@@ -21,13 +21,17 @@ def load(tree):
     return griffe.load("kvclient", search_paths=paths, resolve_aliases=True, resolve_external=True)
 
 
+def is_deliberate(change):
+    is_removal = change.kind is griffe.BreakageKind.PARAMETER_REMOVED
+    return is_removal and (change.obj.path, change.old_value.name) in REMOVED_ARGUMENTS
+
+
 def breaks(released, tree):
     """Return the changes that a program could notice. The value of a constant may change."""
     return [
         each.explain()
         for each in griffe.find_breaking_changes(released, load(tree))
-        if each.kind is not griffe.BreakageKind.ATTRIBUTE_CHANGED_VALUE
-        and each.obj.path not in REMOVED
+        if each.kind is not griffe.BreakageKind.ATTRIBUTE_CHANGED_VALUE and not is_deliberate(each)
     ]
 
 

@@ -313,7 +313,6 @@ class AsyncContainer(Generic[K, V]):
         while reply is None and left_s > 0:
             block_s = max(_BLOCK_S[0], min(left_s, _BLOCK_S[1]))
             pipeline = self._pipeline((f"B{name}", *arguments, block_s))
-            pipeline.response_timeout_s = timeout_s
             try:
                 reply = await self._complete(pipeline, only_reply, block_s + timeout_s)
             except Uncertain as error:

@@ -22,8 +22,8 @@ from tests.unit.cli.builders import Run, topology
 def status_of(node: str) -> kv_pb2.Status:
     return kv_pb2.Status(
         node=node, cluster="kvnode", epoch=2, state="up", incarnation=255, pid=4242,
-        version="0.8.0", records=12_345, bytes=2_000_000, pending_hints=1_200, unproven_partitions=7,
-        peers=[kv_pb2.PeerStatus(node="n9", state="down")],
+        version="0.8.0", records=12_345, bytes=2_000_000, pending_hints=1_200,
+        unproven_partitions=7, peers=[kv_pb2.PeerStatus(node="n9", state="down")],
     )  # fmt: skip
 
 

@@ -6,8 +6,6 @@ from itertools import pairwise
 import pytest
 
 import kvclient
-from kvclient._calls.commands import request_of
-from kvclient._calls.pipeline import Pipeline
 from kvproto import kv_pb2 as pb
 from kvproto.formats.timestamps import ms_of_hlc
 from tests.support.fakes.command_nodes import DIES, FREEZES, Node, on_nodes
@@ -128,16 +126,6 @@ def test_a_pause_does_not_slow_down_the_detection_of_the_next_one():
 
     paused, _ = nodes = Node(ONE), Node(ONE)
     assert all(0.4 <= each < 0.6 for each in on_nodes(nodes, test)[0])
-
-
-def test_a_blocking_call_that_cannot_be_repeated_waits_for_a_frozen_node_for_its_timeout():
-    async def test(connection):
-        pipeline = Pipeline(request_of("default", [("BZPOPMIN", "k", 60)]), repeat_writes=True)
-        pipeline.response_timeout_s = 5
-        return await pipeline.run(connection, 65)
-
-    (error,), seconds = on_nodes([Node(FREEZES), Node(ONE)], test)
-    assert (type(error), round(seconds)) == (kvclient.Uncertain, 5)
 
 
 def test_a_pop_is_confirmed_before_it_returns_and_again_elsewhere_if_its_node_freezes():

@@ -121,4 +121,4 @@ def test_a_scan_fails_if_its_node_ignores_token_ranges_because_of_an_old_peer(db
     for node in cluster.nodes:
         node.applies_token_ranges = False
     with pytest.raises(kvclient.Unavailable, match=r"0\.8\.0 first"):
-        list(db.keys(timeout=FOREVER))
+        db.count(timeout=FOREVER)
