@@ -1,4 +1,4 @@
-"""Today's version opens the stored data of every release.
+"""Today's version opens the stored data of every release, and refuses the nodes of old ones.
 
 A release's own command creates and starts the cluster, and its own client writes the data, so the
 configuration, keys, certificates, pid files, stores, backups and exports are those that users have.
@@ -24,8 +24,9 @@ from tests.support.clients.resp import RespClient
 from tests.support.processes import commands, upgrade_client
 from tests.support.processes.cluster_state import owners
 from tests.support.processes.nodes import PATIENT_CLIENT, free_base, until
-from tests.support.processes.releases import RELEASES, TODAY, make_files, run, unpack
+from tests.support.processes.releases import LATEST, RELEASES, TODAY, make_files, run, unpack
 from tests.support.tiers import long_except
+from tests.support.workloads.unique_keys import writing_unique_keys
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -36,7 +37,8 @@ try:
     from kvnode.runtime.settings import config
 except ImportError:  # The layout of 0.1.0.
     from kvnode.runtime import config
-print(config.render(dataclasses.replace(config.default_config(6, int(sys.argv[1])), partitions=16)))
+default = config.default_config(*map(int, sys.argv[1:]))
+print(config.render(dataclasses.replace(default, partitions=16)))
 """
 SETTINGS = """
 [keyspace.carts]
@@ -75,6 +77,8 @@ BACKUP_FORMATS = {"0.2.0": 1, "0.3.0": 2, "0.4.0": 3}
 """The format of a backup that holds the kinds of data of these releases."""
 NOT_IN_BACKUPS = ("feeds",)
 IN_EXPORTS = ("values", "large_values", "ttls", "collections", "counters", "touches", "typed_keys")
+*TOO_OLD, _ = RELEASES
+ADVICE = "to 0.8.0 first, or stop all nodes"
 
 
 def releases_since(first):
@@ -106,6 +110,9 @@ class Installation:
     def client(self, **options):
         return kvclient.Client(self.local.addresses[0], timeout=30, **options)
 
+    def default_config(self, count):
+        return run(self.old.python(RENDER_CONFIG, count, free_base(count)))
+
     def create(self, config):
         (file := self.root / "config.toml").write_text(config)
         self.run_old("up", "--detach", "--config", file)
@@ -122,6 +129,12 @@ class Installation:
     def start_today(self, *names):
         self.local.start(names)
         assert self.local.wait_ready(names) == {}
+
+    def refusal(self, name, tree):
+        """Start a node that must exit by itself, and return its standard error."""
+        LocalCluster(self.directory, program=tree.kvnode("serve")).start([name])
+        until(lambda: name not in self.local.running(), what=f"the exit of {name}")
+        return self.local.nodes[name].stderr_file.read_text()
 
     def logs(self):
         files = sorted([*self.directory.glob("*/node.log"), *self.directory.glob("*.err")])
@@ -206,7 +219,7 @@ def test_everything_that_a_release_has_stored_survives_a_kill_and_an_upgrade(sit
     has_tls_and_backups = release.is_at_least("0.2.0")
 
     # The first data is in table files after the restart. Later data is in the write-ahead logs.
-    site.create(run(site.old.python(RENDER_CONFIG, free_base(6))) + SETTINGS)
+    site.create(site.default_config(6) + SETTINGS)
     site.run_old("load", files)
     site.old_client("write", "outdated_values", "conflicts")
     if release.is_at_least("0.3.0"):
@@ -297,3 +310,43 @@ def test_the_regions_of_a_release_survive_a_kill_and_an_upgrade(site):
         upgrade_client.run(db, "check", kinds)
         upgrade_client.run(db, "change", kinds)
     site.assert_no_node_crashed()
+
+
+@pytest.mark.parametrize("site", long_except(TOO_OLD, TOO_OLD[-1]), indirect=True)
+def test_a_new_node_among_old_ones_exits_with_advice_and_keeps_its_data(site):
+    site.create(site.default_config(3) + SETTINGS)
+    site.old_client("write", "values", "outdated_values")
+    site.run_old("wait-converged")
+    site.local.stop(["n3"])
+
+    assert ADVICE in site.refusal("n3", TODAY)
+    site.old_client("write", "siblings")
+    assert site.local.running() == ("n1", "n2")
+
+    # The operator goes back to the old release, and then follows the advice for this node.
+    for tree in (site.old, unpack(LATEST, site.root / "latest")):
+        site.local.stop(["n3"])
+        local = LocalCluster(site.directory, program=tree.kvnode("serve"))
+        local.start(["n3"])
+        assert local.wait_ready(["n3"]) == {}
+        site.run_old("wait-converged")
+    run(tree.client(site.local.addresses[0], "check", "outdated_values"))  # n3 alone has some.
+    site.kill("n2")  # Every quorum now includes n3.
+    run(tree.client(site.local.addresses[0], "check", "values", "siblings"))
+
+
+@pytest.mark.parametrize("site", long_except(TOO_OLD, TOO_OLD[-1]), indirect=True)
+def test_an_old_node_among_new_ones_is_turned_away_while_they_serve(site):
+    site.create(site.default_config(3) + SETTINGS)
+    site.old_client("write", "values")
+    site.run_old("down")
+    site.start_today("n1", "n2")
+
+    with site.client() as db, writing_unique_keys(db):
+        assert ADVICE in site.refusal("n3", site.old)
+        upgrade_client.run(db, "check", ["values"])
+        upgrade_client.run(db, "write", ["conditionals", "typed_keys"])
+        site.start_today("n3")
+    site.kill("n2")
+    with site.client() as db:
+        upgrade_client.run(db, "check", ["values", "conditionals", "typed_keys"])

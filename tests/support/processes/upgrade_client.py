@@ -338,6 +338,10 @@ def write_outdated_values(db):
     db.keyspace("single").put_many(dict.fromkeys([*HINTED, *HINTED_DELETES], b"old"))
 
 
+def check_outdated_values(db):
+    assert {*db.keyspace("single").get_many([*HINTED, *HINTED_DELETES])} == {b"old"}
+
+
 def write_hints(db):
     """Replace the outdated values. If a key's only replica is down, a hint is its only new copy."""
     single = db.keyspace("single")
