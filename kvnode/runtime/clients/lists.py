@@ -39,7 +39,7 @@ async def encode_page(request: ScanRequest, result: ScanResult) -> kv_pb2.ListRe
     """Encode a page, and yield to the event loop between steps: a full page takes several ms."""
     response = kv_pb2.ListResponse(count=result.total, next=result.cursor)
     if not request.collection and (request.first_token or request.end_token):
-        response.in_token_range = True  # Only clients of 0.8.0 read this.
+        response.in_token_range = True
         response.ends_token_range, response.throttled = result.is_at_end_token, result.is_throttled
         response.latched = result.is_latched
     for at in range(0, len(result.rows), STEP_ROWS):

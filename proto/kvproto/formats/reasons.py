@@ -74,8 +74,6 @@ class Reason(StrEnum):
     """The node refuses to start, because it is no longer a member."""
 
     # ---- failures that the client detects ----
-    UNSUPPORTED_COMMANDS = "unsupported_commands"
-    """The node is too old to run Redis commands for the client."""
     RECEIPT_LOST = "receipt_lost"
     """The key no longer records whether a conditional write was applied."""
     NOT_RESOLVED_IN_TIME = "not_resolved_in_time"
