@@ -34,6 +34,7 @@ from bench import (
     own,
     page,
     profiler,
+    rates,
     regions,
     report,
     resp,
@@ -141,6 +142,23 @@ def compare_checkouts(arguments: argparse.Namespace) -> int:
             tell=_print_line,
         )
     print(compare.table(rows))
+    made = {"machine": where, "settings": _kept(arguments), "rows": [row._asdict() for row in rows]}
+    _keep(arguments.json, made)
+    return 0
+
+
+def compare_rates(arguments: argparse.Namespace) -> int:
+    """Measure the rates of the basic calls in two checkouts alternately."""
+    where = _machine(arguments.dir)
+    rows = rates.measure(
+        (arguments.old, arguments.new),
+        arguments.only,
+        rounds=arguments.rounds,
+        seconds=arguments.seconds,
+        parent=arguments.dir,
+        report=_print_line,
+    )
+    print(rates.table(rows))
     made = {"machine": where, "settings": _kept(arguments), "rows": [row._asdict() for row in rows]}
     _keep(arguments.json, made)
     return 0
@@ -482,6 +500,7 @@ def top(arguments: argparse.Namespace) -> int:
 _DOES = {
     "run": run,
     "compare": compare_checkouts,
+    "rates": compare_rates,
     "failover": fail_over,
     "scale": compare_sizes,
     "start": start,

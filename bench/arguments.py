@@ -14,6 +14,7 @@ from typing import Any, TypeAlias, TypeVar
 from bench import bulk, cas, data_types, feed, isolation, profiler, web_calls
 from bench.compare import FIGURES
 from bench.job_libraries.libraries import LIBRARIES, SETTINGS
+from bench.rates import CASES
 from bench.redis_clients import scenario
 from bench.target import SYSTEMS
 from kvnode.bench import keys
@@ -55,6 +56,17 @@ def _add_compare(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--rounds", type=_positive, default=5, metavar="N")
     parser.add_argument("--seconds", type=float, default=2.0, help="duration of each measurement")
+    _add_folder(parser)
+
+
+def _add_rates(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("old", type=Path, metavar="OLD", help="the baseline checkout")
+    parser.add_argument("new", type=Path, metavar="NEW", help="the changed checkout")
+    parser.add_argument(
+        "--only", type=_several(_word(CASES)), default=[*CASES], metavar=",".join(CASES)
+    )
+    parser.add_argument("--rounds", type=_positive, default=7, metavar="N")
+    parser.add_argument("--seconds", type=float, default=1.0, help="duration of each measurement")
     _add_folder(parser)
 
 
@@ -509,6 +521,7 @@ def _add_folder(parser: argparse.ArgumentParser) -> None:
 _COMMANDS: Mapping[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] = {
     "run": ("measure throughput and latency of one or more stores", _add_run),
     "compare": ("compare the performance of two checkouts", _add_compare),
+    "rates": ("compare the rates of the basic calls in two checkouts", _add_rates),
     "failover": ("kill a node of each store under load", _add_failover),
     "scale": ("measure reads with more keys, and after a restart", _add_scale),
     "scale-out": ("compare one large cluster with separate small ones", _add_scale_out),
