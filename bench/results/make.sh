@@ -9,7 +9,7 @@
 # If BASELINE names another checkout, the step web-calls compares with it. The published results use
 # the last release: git worktree add OLD ba893165 && (cd OLD && python3 dev.py setup)
 #
-# It needs a C compiler, the development environment and `pip install -e '.[peers,page]' hatchling`.
+# It needs the development environment and `pip install -e '.[peers,page]'`.
 # Some steps also need root, etcd, Redis, Go, Node.js with npm, strace, or Java with Maven.
 # Failed operations are reported on the page. If a step produces no result, nothing is replaced, and
 # the next run on the same commit repeats only the missing steps.
@@ -71,10 +71,6 @@ done
 for check in "${checks[@]}"; do
     "$python" -c "$check" || exit
 done
-
-# The C extension must be built from the source that is measured.
-KVNODE_REQUIRE_EXTENSION=1 "$python" -c \
-    'import hatch_build, pathlib; hatch_build.compiled(pathlib.Path("."))' || exit
 
 files=() missing=()
 # step NAME ARGUMENT... -- ARGUMENT...: only --smoke uses the arguments after "--".

@@ -206,11 +206,6 @@ PAGE_READS = 16
 COLD_READERS = 4
 """The number of threads that read records from disk. More threads would mostly contend."""
 
-AHEAD_MAX = 4 * COLD_READERS
-"""The maximum number of results that reader threads have computed in advance for large values and
-that the event loop has not used yet (kvnode.core.base.precompute).
-"""
-
 TURN_BYTES = 4 << 20
 """The maximum bytes of records that one turn (iteration of the node's loop) reads, which takes
 about 20 ms. A single larger record is still read.

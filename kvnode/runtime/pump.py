@@ -51,7 +51,6 @@ from kvnode.core.messages.scans import ListResult
 from kvnode.core.node import Node, Turn
 from kvnode.core.tasks.failures import JobName
 from kvnode.core.turns.backlog import Backlog
-from kvnode.core.turns.precompute import precompute
 from kvnode.runtime.clock import Clock, LoopClock
 from kvnode.runtime.clock import now_us as now_us
 from kvnode.runtime.clock import wall_ms as wall_ms
@@ -123,7 +122,6 @@ class Pump:
         on_blocked: Called when `is_blocked` becomes true.
         gap_us: Returns the minimum time between a turn that starts now and the next one.
         begin_span: Starts a span for a traced request, if spans are exported.
-        precompute: Precomputes results in the reader threads, for a replica's deferred events.
         clock: The source of time and timers. Defaults to the running asyncio loop.
         reader_threads: Runs disk reads outside the main loop. Defaults to a new thread pool.
         read_wait_s: How long a turn that needs only a few cold records waits for those threads.
@@ -148,7 +146,6 @@ class Pump:
         on_blocked: Callable[[], None] = _ignore,
         gap_us: Callable[[Instant], int] = no_gap,
         begin_span: Callable[[str, Trace], Span] | None = None,
-        precompute: Callable[..., None] = precompute,
         clock: Clock | None = None,
         reader_threads: Threads | None = None,
         read_wait_s: float = 0.0,
@@ -196,7 +193,6 @@ class Pump:
             reader_threads,
             submit=self._resubmit,
             on_crash=self.fail,
-            precompute=partial(precompute, node.replica),
             on_heads=node.replica.offer_heads,
             wait_s=read_wait_s,
         )

@@ -40,7 +40,6 @@ from kvnode.storage.keyspace_index import KeyspaceIndex
 from kvnode.storage.log_repair import repair_logs
 from kvnode.storage.port import (
     Found,
-    OnRead,
     Position,
     ReadFailure,
     StorageDamaged,
@@ -226,20 +225,16 @@ class RocksEngine(RocksReader):
         known = {key: self._heads[key] for key in keys if key in self._heads}
         return known | self._open_store().chunked_heads([key for key in keys if key not in known])
 
-    def warm(self, family: Family, keys: Sequence[bytes], on_read: OnRead | None = None) -> None:
+    def warm(self, family: Family, keys: Sequence[bytes]) -> None:
         """Load `keys` into the block cache or the read-ahead buffer; see `Engine.warm`."""
         check_warm(family, keys)
         if (delay := self.delay_read) is not None:
             delay()
         for at in range(0, len(keys), _WARM_KEYS):
-            some = [*keys[at : at + _WARM_KEYS]]
             try:
-                records = self._ahead.read(some, self._get_records)
+                self._ahead.read([*keys[at : at + _WARM_KEYS]], self._get_records)
             except StorageError:
                 return  # The store is closed.
-            for key, found in zip(some, records, strict=True):
-                if on_read is not None and not isinstance(found, ReadFailure):
-                    on_read(key, found)
 
     def scan(
         self,

@@ -15,9 +15,7 @@ from kvnode.core.constants import MEMORY_ENTRY_BYTES, SCAN_BYTES
 from kvnode.storage.block_map import Block, BlockMap
 from kvnode.storage.port import (
     Found,
-    OnRead,
     Position,
-    ReadFailure,
     StorageFenced,
     check_changes,
     check_keys,
@@ -141,14 +139,9 @@ class MemoryEngine:
         """Return no heads, because whole records cost no more to read; see `Engine.heads`."""
         return {}
 
-    def warm(self, family: Family, keys: Sequence[bytes], on_read: OnRead | None = None) -> None:
-        """Call `on_read` for each readable key; see `Engine.warm`."""
+    def warm(self, family: Family, keys: Sequence[bytes]) -> None:
+        """Load nothing, because all values are in memory; see `Engine.warm`."""
         check_warm(family, keys)
-        if on_read is None or not self._is_readable:
-            return
-        for key, found in zip(keys, self.spaces.multi_get(family, keys), strict=True):
-            if not isinstance(found, ReadFailure):
-                on_read(key, found)
 
     def stage(self, family: Family, key: bytes, end: bytes) -> Iterator[None]:
         """Take no steps, because a write does not copy its values."""

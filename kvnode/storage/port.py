@@ -30,7 +30,7 @@ on any other. There are no transactions, snapshots or merge operators; the core 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NewType, Protocol, TypeAlias
 
@@ -85,10 +85,6 @@ STAGED_FAMILIES = (Family.RECORDS, Family.HINTS)
 
 Found: TypeAlias = bytes | ReadFailure | None
 """The result of reading one key: its value, a failure, or None if it is absent."""
-
-
-OnRead: TypeAlias = Callable[[bytes, bytes | None], None]
-"""Called with a key and its value, or None if it is absent."""
 
 
 class Reader(Protocol):
@@ -209,11 +205,10 @@ class Engine(Reader, Protocol):
         """
         ...
 
-    def warm(self, family: Family, keys: Sequence[bytes], on_read: OnRead | None = None) -> None:
+    def warm(self, family: Family, keys: Sequence[bytes]) -> None:
         """Prefetch the values of `keys` into memory, as far as they fit. This waits for the disk.
 
-        `on_read` is called for each readable key. The method raises only exceptions from `on_read`:
-        an unreadable key is skipped, and `multi_get` reports it later.
+        An unreadable key is skipped, and `multi_get` reports it later.
         """
         ...
 

@@ -208,9 +208,7 @@ def test_multi_get_returns_values_in_request_order_and_none_for_missing_keys(
 def test_cold_and_warm_do_not_change_the_stored_data(engine: Engine) -> None:
     put(engine, (b"a", b"1"))
     requested = [b"a", b"absent"]
-    reads: list[tuple[bytes, bytes | None]] = []
-    engine.warm(Family.RECORDS, requested, lambda *read: reads.append(read))
-    assert reads == [(b"a", b"1"), (b"absent", None)]
+    engine.warm(Family.RECORDS, requested)
     assert engine.cold(Family.RECORDS, requested) == []
     assert engine.multi_get(Family.RECORDS, requested) == [b"1", None]
 
@@ -419,7 +417,7 @@ def test_a_closed_engine_refuses_reads_and_writes(engine: Engine) -> None:
     ):
         with pytest.raises(StorageFenced, match="closed"):
             call()
-    engine.warm(Family.RECORDS, [b"a"], lambda *_: pytest.fail("a closed engine read a record"))
+    engine.warm(Family.RECORDS, [b"a"])
     assert list(engine.stage(Family.RECORDS, b"a", b"end")) == []
     assert engine.fenced is None
 
@@ -474,9 +472,9 @@ def test_damaged_record_is_reported_as_a_failure_never_as_missing(
     for is_reverse in (False, True):
         with pytest.raises(StorageDamaged):
             engine.scan(Family.RECORDS, b"", None, len(keys), is_reverse=is_reverse)
-    warmed: dict[bytes, bytes | None] = {}
-    engine.warm(Family.RECORDS, keys, warmed.__setitem__)
-    assert warmed == readable
+    engine.warm(Family.RECORDS, keys)
+    again = zip(keys, engine.multi_get(Family.RECORDS, keys), strict=True)
+    assert {key: value for key, value in again if not isinstance(value, ReadFailure)} == readable
 
 
 def _write(engine: Engine, *changes: tuple, ranges: tuple = ()) -> None:

@@ -56,7 +56,7 @@ def test_no_call_visits_the_keys_of_a_large_store_or_of_a_deleted_range(opened, 
     calls = {
         "multi_get": lambda: engine.multi_get(family, KEYS[::5_000]),
         "cold": lambda: engine.cold(family, KEYS[::5_000]),
-        "warm": lambda: engine.warm(RECORDS, KEYS[::5_000], lambda *_: None),
+        "warm": lambda: engine.warm(RECORDS, KEYS[::5_000]),
         "scan": lambda: engine.scan(family, b"", None, 20),
         "reverse scan": lambda: engine.scan(family, b"", None, 20, is_reverse=True),
         "keyspace scan": lambda: engine.scan(RECORDS, b"", None, 20, keyspace=b"other"),

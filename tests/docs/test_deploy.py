@@ -81,13 +81,6 @@ def test_the_image_has_the_same_name_and_this_version_as_its_tag_everywhere():
     assert named == [f"localhost/kvnode:{kvnode.__version__}"] * 4
 
 
-def test_the_image_is_built_with_a_compiler_and_requires_the_extension():
-    before_pip = IMAGE[: IMAGE.index("pip install")]
-    (packages,) = re.findall(r"apt-get install (.+)", before_pip)
-    assert {"gcc", "libc6-dev"} <= set(packages.split())
-    assert "\nENV KVNODE_REQUIRE_EXTENSION=1\n" in before_pip
-
-
 def test_the_unit_the_image_and_the_manual_create_private_data_directories():
     assert re.findall(r"^StateDirectoryMode=(.*)", UNIT, re.MULTILINE) == ["0700"]
     pages = "".join(page.read_text() for page in DEPLOY.parent.glob("operate/*.md"))

@@ -1,4 +1,4 @@
-"""Tests that the C extension and precomputation give the same results as plain Python."""
+"""Tests that the fast path gives the same results as the general path."""
 
 from __future__ import annotations
 
@@ -8,62 +8,39 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.messages.events import ClientWrite, Instant, ReplicaWrite, ReplicaWriteReply
+from kvnode.core.keys import StorageKey
+from kvnode.core.messages.events import ClientWrite, ReplicaWrite
 from kvnode.core.replica.node_clock import NodeClock
-from kvnode.core.replica.replica import AppliedWrite, Replica
-from kvnode.core.requests.key_ranges import keys_of
-from kvnode.core.requests.scan.slices import sliced_py
+from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.context import (
     ForgedContext,
     open_context,
-    open_context_py,
+    sign_context,
     sign_vector,
-    sign_vector_py,
 )
-from kvnode.core.versions.dvvset import EMPTY, Context, Dot, Record
+from kvnode.core.versions.dvvset import EMPTY, Context, Dot
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.layout import MASK
 from kvnode.core.versions.record import (
     decode,
+    decode_single,
     digest_of,
     encode,
     encode_pairs,
-    verified_digest,
     visible_value,
-    visible_value_py,
 )
 from kvnode.core.writes.operation import Site
-from kvproto.formats import parts
-from tests.support.core.c_writes import General, c_accept, c_put, needs_c
+from tests.support.core.fast_writes import General, fast_accept, fast_write
 from tests.unit.core.builders import (
-    DEFAULT,
     KEY,
     NOW,
     WALL_MS,
     at,
     put,
-    record,
-    tombstone,
     topology,
-    version,
 )
 
 pytestmark = pytest.mark.slow
-
-
-class Precomputing(Replica):
-    """A replica that precomputes every write, both for the stored record and for an absent one."""
-
-    def coordinate(self, request: ClientWrite, now: Instant) -> AppliedWrite | None:
-        for held in (None, self._records[KEY]):
-            self.precompute_put(request, held)
-        return super().coordinate(request, now)
-
-    def on_write(self, request: ReplicaWrite, now: Instant) -> ReplicaWriteReply:
-        for held in (self._records[KEY], None):
-            self.precompute_write(request, held)
-        return super().on_write(request, now)
 
 
 @st.composite
@@ -140,38 +117,31 @@ def test_fast_path_matches_the_general_path(history: list[Step]) -> None:
 
 
 @given(steps)
-def test_precomputation_does_not_change_any_result(history: list[Step]) -> None:
-    assert played(Replica, history) == played(Precomputing, history)
-
-
-@needs_c
-@given(steps)
-def test_c_write_path_matches_python_implementation(history: list[Step]) -> None:
+def test_fast_path_computes_the_records_of_the_general_path(history: list[Step]) -> None:
     held: bytes | None = None
     for number, (place, request, has_seen, _) in enumerate(history, 1):
         seen = Context({}) if held is None or not has_seen else decode(KEY, held).context
-        written = c_put(request._replace(seen=seen), held, Dot(place + 1, number), place + 1)
+        written = fast_write(request._replace(seen=seen), held, Dot(place + 1, number), place + 1)
         assert written or held
         if written is not None:
             for before in (held, None, written):
                 for voter in (0, place + 1, 9):
-                    if (accepted := c_accept(KEY, before, written, voter)) is not None:
-                        c_accept(KEY, before, accepted, voter + 3)
+                    if (accepted := fast_accept(KEY, before, written, voter)) is not None:
+                        fast_accept(KEY, before, accepted, voter + 3)
             held = written
 
 
-@needs_c
 @given(st.integers(0, 400), st.integers(0, 7), st.integers(0, 9))
-def test_c_write_path_rejects_damaged_records(place: int, bit: int, cut: int) -> None:
-    kept = c_put(put(ms=5), None, Dot(1, 1), 1)
+def test_fast_path_rejects_damaged_records(place: int, bit: int, cut: int) -> None:
+    kept = fast_write(put(ms=5), None, Dot(1, 1), 1)
     assert kept is not None
-    newer = c_put(put("x", ms=6), kept, Dot(1, 2), 1)
+    newer = fast_write(put("x", ms=6), kept, Dot(1, 2), 1)
     assert newer is not None
     data = bytearray(newer)
     data[place % len(data)] ^= 1 << bit
     for corrupt in (bytes(data), newer[: -1 - cut], newer + bytes(cut + 1)):
-        assert c_accept(KEY, kept, corrupt, 2) is None
-        assert c_accept(KEY, corrupt, newer, 2) is None
+        assert fast_accept(KEY, kept, corrupt, 2) is None
+        assert fast_accept(KEY, corrupt, newer, 2) is None
 
 
 @given(
@@ -180,13 +150,13 @@ def test_c_write_path_rejects_damaged_records(place: int, bit: int, cut: int) ->
     st.dictionaries(st.integers(0, MASK), st.integers(0, MASK), max_size=20),
     st.integers(0, 400),
 )
-def test_c_context_signing_matches_python_implementation(
+def test_signed_vector_equals_the_signed_context_and_cannot_be_altered(
     secret: bytes, name: bytes, vector: dict[int, int], place: int
 ) -> None:
     key, pairs = StorageKey(name), encode_pairs(Context(vector))
     sealed = sign_vector(secret, key, pairs)
-    assert sealed == sign_vector_py(secret, key, pairs)
-    assert open_context(secret, key, sealed) == open_context_py(secret, key, sealed)
+    assert sealed == sign_context(secret, key, Context(vector))
+    assert open_context(secret, key, sealed) == Context(vector)
     forged = bytearray(sealed)
     forged[place % len(sealed)] ^= 1
     with pytest.raises(ForgedContext):
@@ -194,49 +164,12 @@ def test_c_context_signing_matches_python_implementation(
 
 
 @given(writes(), st.integers(0, 400), st.integers(0, 7))
-def test_c_record_reader_matches_python_implementation(
+def test_single_version_is_not_read_if_any_bit_is_flipped(
     request: ClientWrite, place: int, bit: int
 ) -> None:
     kept = encode(KEY, request.operation.apply(request, EMPTY, Site(Dot(1, 1), 0, 0, True)).record)
-    assert visible_value(KEY, kept) == visible_value_py(KEY, kept)
-    assert visible_value(KEY, kept) is not None
-    assert verified_digest(KEY, kept) in (None, digest_of(kept))
+    assert visible_value(KEY, kept).digest == digest_of(kept)
     corrupt = bytearray(kept)
     corrupt[place % len(corrupt)] ^= 1 << bit
     assert visible_value(KEY, bytes(corrupt)) is None
-    assert verified_digest(KEY, bytes(corrupt)) is None
-
-
-_PART = next(parts.Manifest(size=1, part_bytes=1, name=bytes(32)).keys(b"k"))
-_names = st.sampled_from([b"k", b"\x00k", b"k\x00", _PART])
-_entries = st.sampled_from([b"", b"", b"\x00\x01", b"entry"])
-_records = st.sampled_from(
-    [
-        record(version("a1")),
-        record(version("a1", expires_ms=77)),
-        record(tombstone("a2", 5)),
-        record(version("a1"), version("b1")),
-    ]
-)
-
-
-@given(
-    st.lists(st.tuples(_names, _entries, _records), max_size=4),
-    st.booleans(),
-    st.sampled_from([b"", b"k", b"\x00"]),
-    st.none() | st.integers(0, 200),
-)
-def test_c_slice_matches_python_implementation(
-    stored: list[tuple[bytes, bytes, Record]], is_plain: bool, prefix: bytes, cut: int | None
-) -> None:
-    made = pytest.importorskip("kvnode.core.versions._fast_record", reason="no compiler was there")
-    pairs = []
-    for name, entry, state in stored:
-        key = encode_key("default", name, entry)
-        pairs += [(key, encode(key, state)), (encode_key("other", name), b"")]
-    if pairs and cut is not None:
-        pairs[0] = (pairs[0][0], pairs[0][1][:cut])
-    span = keys_of(DEFAULT, prefix=prefix, is_plain=is_plain)
-    found = made.filter_slice(pairs, span.head, is_plain)
-    assert found in (None, sliced_py(pairs, span, verifies=False))
-    assert found is not None or cut is not None
+    assert decode_single(KEY, bytes(corrupt)) is None

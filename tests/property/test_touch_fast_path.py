@@ -25,7 +25,7 @@ from kvnode.core.versions.types.header import Header
 from kvnode.core.writes.operation import InvalidWrite, RemoteRecord, WriteOutcome
 from kvnode.core.writes.touch import Touch
 from kvnode.core.writes.writer_context import writer_context
-from tests.support.core.c_writes import General, needs_c
+from tests.support.core.fast_writes import General
 from tests.support.core.increments import increment
 from tests.unit.core.builders import (
     KEY,
@@ -40,8 +40,6 @@ from tests.unit.core.builders import (
     topology,
     version,
 )
-
-pytestmark = needs_c
 
 NODES = (1, 2, 3)
 STEPS = 20
@@ -175,12 +173,12 @@ def test_fast_path_of_a_touch_matches_the_general_path(first, rng) -> None:
         assert History(Replica, seed).play(first).log == History(General, seed).play(first).log
 
 
-def test_repeated_touch_decodes_no_record_at_any_replica(monkeypatch) -> None:
+def test_repeated_touch_takes_the_fast_path_at_every_replica(monkeypatch) -> None:
     history = History(Replica, 0)
     history.now_ms = 9
     monkeypatch.setattr(history.rng, "random", lambda: 0.5)  # No trace, and no lost message.
     history.coordinate(1, put())
-    monkeypatch.setattr(Replica, "decoded", None)
+    monkeypatch.setattr(Replica, "store", None)
     for ms, node in enumerate((1, 2, 3, 3), 1):
         read = RemoteRecord(history.held(node), True)
         history.coordinate(node, put(ms=ms, operation=Touch(WALL_MS + 50), remote=read))

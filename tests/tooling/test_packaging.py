@@ -4,7 +4,6 @@ files.
 
 from __future__ import annotations
 
-import importlib.util
 import subprocess
 import sys
 import tomllib
@@ -21,16 +20,21 @@ PACKAGES = {"kvnode": "kvnode", "kvclient": "client/kvclient", "kvproto": "proto
 
 
 @pytest.fixture(scope="module")
-def packed(tmp_path_factory: pytest.TempPathFactory) -> frozenset[str]:
-    """Build the wheel and return the names of its files."""
+def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     out = tmp_path_factory.mktemp("wheel")
     build = f"from hatchling.build import build_wheel; print(build_wheel({str(out)!r}))"
     done = subprocess.run(
         [sys.executable, "-c", build], cwd=ROOT, capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, done.stderr
-    with zipfile.ZipFile(out / done.stdout.strip()) as wheel:
-        return frozenset(wheel.namelist())
+    return out / done.stdout.strip()
+
+
+@pytest.fixture(scope="module")
+def packed(wheel: Path) -> frozenset[str]:
+    """Return the names of the wheel's files."""
+    with zipfile.ZipFile(wheel) as files:
+        return frozenset(files.namelist())
 
 
 @pytest.mark.parametrize("package", PACKAGES)
@@ -66,19 +70,6 @@ def test_a_distribution_allows_every_later_python(project: str) -> None:
     assert "4.0" in allowed
 
 
-def test_the_c_extension_is_compiled_or_left_out(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    found = importlib.util.spec_from_file_location("hatch_build", ROOT / "hatch_build.py")
-    assert found is not None
-    assert found.loader is not None
-    hook = importlib.util.module_from_spec(found)
-    found.loader.exec_module(hook)
-    source = tmp_path / hook.SOURCE
-    source.parent.mkdir(parents=True)
-    source.write_bytes((ROOT / hook.SOURCE).read_bytes())
-    made = hook.compiled(tmp_path)
-    assert made is None or made.exists()
-    monkeypatch.setenv("CC", "no-compiler-of-this-name")
-    assert hook.compiled(tmp_path) is None
-    assert [*source.parent.iterdir()] == [source]  # The outdated binary was removed.
+def test_the_wheel_is_pure_python(wheel: Path, packed: frozenset[str]) -> None:
+    assert wheel.name.endswith("-py3-none-any.whl")
+    assert not [name for name in packed if name.endswith((".c", ".so"))]

@@ -16,8 +16,19 @@ from kvproto.text.address import read_address
 from kvproto.transport.frames import END_STREAM, PREFACE, Kind, ProtocolError, frame
 from kvproto.transport.http2 import Connection
 from tests.soak.fuzz.targets.record import resealed
-from tests.support.core.c_writes import c_accept, c_put, needs_c
-from tests.unit.core.builders import CLUSTER_KEY, KEY, dot, put, record, stamp, version, write_id
+from tests.support.core.fast_writes import fast_accept, fast_write
+from tests.support.core.replica import ReplicaRig
+from tests.unit.core.builders import (
+    CLUSTER_KEY,
+    KEY,
+    dot,
+    put,
+    record,
+    replica_write,
+    stamp,
+    version,
+    write_id,
+)
 from tests.unit.runtime.builders import validator
 
 MESSAGE = b"\0\0\0\0\x01x"
@@ -61,9 +72,8 @@ def test_a_context_that_claims_more_single_dots_than_it_has_pairs_is_refused():
         contexts.open_context(CLUSTER_KEY, KEY, body + contexts._mac(CLUSTER_KEY, KEY, body))
 
 
-@needs_c
-def test_c_and_python_both_leave_a_counter_of_zero_out_of_a_context():
-    assert c_put(put(seen=Context({7: 0})), None, Dot(1, 1), 1) is not None
+def test_fast_path_leaves_a_counter_of_zero_out_of_a_context():
+    assert fast_write(put(seen=Context({7: 0})), None, Dot(1, 1), 1) is not None
 
 
 def with_votes(*owners):
@@ -73,46 +83,39 @@ def with_votes(*owners):
     return resealed(KEY, data[:end] + votes + data[end + VOTE_HEAD.size :])
 
 
-@needs_c
-def test_c_neither_accepts_nor_creates_a_record_with_too_many_votes():
+def test_fast_path_neither_accepts_nor_creates_a_record_with_too_many_votes():
     with pytest.raises(DamagedRecord):
         verify(KEY, with_votes(*range(VOTES_MAX + 1)))
-    assert c_accept(KEY, None, with_votes(*range(VOTES_MAX)), VOTES_MAX) is None
-    assert c_accept(KEY, None, with_votes(*range(VOTES_MAX - 1)), VOTES_MAX) is not None
+    assert fast_accept(KEY, None, with_votes(*range(VOTES_MAX)), VOTES_MAX) is None
+    assert fast_accept(KEY, None, with_votes(*range(VOTES_MAX - 1)), VOTES_MAX) is not None
 
 
 @pytest.mark.parametrize("owner", [1, 2, 4])
-def test_c_declines_votes_that_are_out_of_order(owner):
-    sent = with_votes(3, 1)
-    assert c_accept(KEY, None, sent, owner) is None
+def test_fast_path_sorts_votes_that_are_out_of_order(owner):
+    votes = decode(KEY, fast_accept(KEY, None, with_votes(3, 1), owner)).votes
+    assert [vote.owner for vote in votes] == sorted({1, 3, owner})
 
 
-def test_c_declines_a_context_that_lists_an_actor_twice():
+def test_fast_path_declines_a_context_that_lists_an_actor_twice():
     held = encode(KEY, record(version("a5")))
     sent = bytearray(encode(KEY, record(version("c1"), seen=Context({1: 5, 2: 1, 3: 1}))))
     sent[HEAD.size + 16] = 1
     sent = resealed(KEY, bytes(sent))
-    assert c_accept(KEY, held, sent, 1) is None
+    assert fast_accept(KEY, held, sent, 1) is None
 
 
-@needs_c
 def test_a_retried_put_that_was_touched_meanwhile_keeps_the_votes_of_the_replica():
     held = encode(KEY, record(version("a1"), votes=((3, "a1"),)))
     note = with_note(b"", TouchNote(*dot("a1"), stamp(3)))
     touched = version("a2", b"a1", write_id=write_id("a1"), extension=note)
     sent = encode(KEY, record(touched, votes=((1, "a2"),)))
-    assert c_accept(KEY, held, sent, 2) is None
-    repaired = decode(KEY, c_accept(KEY, held, sent, None))
+    assert fast_accept(KEY, held, sent, 2) is None
+    repaired = decode(KEY, fast_accept(KEY, held, sent, None))
     assert repaired == record(touched, votes=((1, "a2"), (3, "a2")))
 
 
-def test_c_declines_a_version_whose_counter_is_zero():
-    assert c_accept(KEY, None, encode(KEY, record(version("a0"), seen=Context({1: 1}))), 1) is None
-
-
-def test_c_declines_a_touch_note_that_is_cut_short():
-    note = with_note(b"", TouchNote(*dot("a1"), stamp(3)))
-    touched = version("a2", b"a1", write_id=write_id("a1"), extension=note[:-1])
-    sent = encode(KEY, record(touched))
-    assert c_accept(KEY, None, sent, 1) is None
-    assert c_accept(KEY, encode(KEY, record(version("a1"))), sent, None) is None
+def test_fast_path_declines_a_version_whose_counter_is_zero():
+    rig = ReplicaRig()
+    rig.begin()
+    sent = record(version("a0"), seen=Context({1: 1}))
+    assert not rig.replica.accept_single(replica_write(sent, "a0"))

@@ -38,7 +38,7 @@ def apply_ordinary_puts(
     for write in event.writes:
         is_due = write.id and not (write.kind or write.fallback_for) and now <= write.deadline_us
         is_unproven = replica.proofs.is_missed and replica.may_lack_writes(write.key)
-        if not (is_due and replica.accept_without_decoding(write)):
+        if not (is_due and replica.accept_single(write)):
             yield write
         elif ranges and write.id == ranges[-1][1] + 1 and is_unproven == ranges[-1][3]:
             ranges[-1][1:3] = write.id, ranges[-1][2] or replica.is_dirty(write.key)

@@ -40,7 +40,7 @@ from kvnode.core.versions.duplicates import drop_duplicates
 from kvnode.core.versions.dvvset import Dot, Record, Version, clashes
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.merge import accept, sync
-from kvnode.core.versions.record import DamagedRecord, Encoded, encode, metadata_of
+from kvnode.core.versions.record import DamagedRecord, Encoded, decode, encode, metadata_of
 from kvnode.core.versions.record_size import fits, measure
 from kvnode.core.versions.types.counter import COUNTER
 from kvnode.core.versions.types.table import type_of
@@ -203,7 +203,7 @@ class Fallback:
         if owner not in self.owners_of(key):
             # The sender has an older or a newer topology than this node.
             return ReplicaWriteReply(request.id, Status.REFUSED_EPOCH, _NOTHING)
-        theirs = self._replica.decoded(key, request.record)
+        theirs = decode(key, request.record)
         refusal = self._replica.refusal_of(request, theirs)
         if refusal is not None:
             return ReplicaWriteReply(request.id, refusal, _NOTHING)

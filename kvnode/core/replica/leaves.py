@@ -18,7 +18,7 @@ from typing import Protocol
 import mmh3
 
 from kvnode.core.keys import Partition, StorageKey
-from kvnode.core.versions.record import metadata_of
+from kvnode.core.versions.layout import metadata_end
 
 LEAF_BITS = 10
 LEAVES = 1 << LEAF_BITS
@@ -28,6 +28,7 @@ _SPARSE_BELOW = LEAVES // 2
 _SPARSE = struct.Struct("<HQ")
 _DENSE = struct.Struct(f"<{LEAVES}Q")
 SEED = 0x74726565  # The hash seed: "tree" in ASCII.
+_digest = mmh3.mmh3_x64_128_uintdigest  # The fastest mmh3 function that computes this hash.
 _MASK = (1 << 64) - 1
 _DAMAGED = b"\x00\xff" + bytes(4 + 64 * 255)
 
@@ -69,9 +70,12 @@ def unpack(data: bytes) -> array[int]:
 
 def fingerprint(key: StorageKey, data: bytes) -> int:
     """Return the 64-bit hash of a key and its valid record, excluding the votes."""
-    # Several mmh3 functions compute this hash; this one is the fastest.
-    digest: int = mmh3.mmh3_x64_128_uintdigest(metadata_of(data) + key, SEED)
-    return digest & _MASK
+    return metadata_fingerprint(key, data[: metadata_end(data)])
+
+
+def metadata_fingerprint(key: StorageKey, metadata: bytes) -> int:
+    """Return the same as `fingerprint`, given only the record's metadata."""
+    return _digest(metadata + key, SEED) & _MASK
 
 
 def fingerprint_of_any(key: StorageKey, data: bytes) -> int:

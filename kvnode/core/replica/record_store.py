@@ -24,7 +24,6 @@ import struct
 from collections.abc import Container, Iterable, Mapping, Set
 
 from kvnode.core.base.batch import Family, WriteBatch
-from kvnode.core.base.precompute import Precomputed
 from kvnode.core.base.request_ids import RequestIdAllocator
 from kvnode.core.keys import Partition, StorageKey, keyspace_of
 from kvnode.core.replica.conflict_log import ConflictLog
@@ -52,7 +51,6 @@ from kvnode.core.versions.record import (
     encode,
     has_typed_version,
     metadata_of,
-    verified_digest,
     verified_metadata,
     verify,
     visible_value,
@@ -107,7 +105,6 @@ class RecordStore:
         "marks",
         "node_clock",
         "observers",
-        "precomputed",
         "progress_id",
         "proofs",
         "replaced",
@@ -140,7 +137,6 @@ class RecordStore:
         self.live_bytes = LiveBytes()
         self.replaced = ReplacedValues()
         self.tombstones = Tombstones(topology.partition_bits)
-        self.precomputed = Precomputed()
         self.marks = marks or PaxosMarks()
         self.observers: list[RecordObserver] = []
         self.turn = 0
@@ -235,8 +231,6 @@ class RecordStore:
         """
         self.turn += 1
         self.wall_ms = wall_ms
-        if self.precomputed.done:
-            self.precomputed.begin_turn()
         self._records = dict(records)
         self._reaped = dict(tombstones) if tombstones else {}
         self._unreadable = unreadable
@@ -360,7 +354,7 @@ class RecordStore:
         if not data:
             return EMPTY
         try:
-            return self.decoded(key, data)
+            return decode(key, data)
         except DamagedRecord as exc:
             raise self._note_damage(key, exc) from exc
 
@@ -369,9 +363,7 @@ class RecordStore:
         data = self._read_raw(key)
         if data:
             try:
-                self.precomputed.call(verify, key, data) if self.precomputed.done else verify(
-                    key, data
-                )
+                verify(key, data)
             except DamagedRecord as exc:
                 raise self._note_damage(key, exc) from exc
         return data
@@ -401,14 +393,7 @@ class RecordStore:
             UnreadableRecord: The disk failed to read the record.
         """
         data = self._read_raw(key)
-        if not data:
-            return None
-        precomputed = self.precomputed
-        return (
-            precomputed.call(visible_value, key, data)
-            if precomputed.done
-            else visible_value(key, data)
-        )
+        return visible_value(key, data) if data else None
 
     def digest(self, key: StorageKey) -> int | None:
         """Return a hash of the key's record for comparing replicas, or None if the key is absent.
@@ -416,18 +401,8 @@ class RecordStore:
         Raises:
             UnreadableRecord: The record is damaged, or the disk failed to read it.
         """
-        if key in self.heads:
-            return digest_of(metadata) if (metadata := self.metadata(key)) else None
-        data = self._read_raw(key)
-        if not data:
-            return None
-        precomputed = self.precomputed
-        found = (
-            precomputed.call(verified_digest, key, data)
-            if precomputed.done
-            else verified_digest(key, data)
-        )
-        return digest_of(self.held(key) or b"") if found is None else found
+        metadata = self.metadata(key)
+        return digest_of(metadata) if metadata else None
 
     def reaped(self, key: StorageKey) -> ReapedRecord | None:
         """Return the timestamp and write ids that were kept when the key's tombstone was purged.
@@ -435,16 +410,6 @@ class RecordStore:
         Returns None if there are none, or if the runtime has not fetched them.
         """
         return reaped_of(self._reaped.get(key))
-
-    def decoded(self, key: StorageKey, data: bytes) -> Record:
-        """Decode a record, using a precomputed result if there is one.
-
-        Raises:
-            DamagedRecord: The bytes fail their checksums.
-        """
-        return (
-            self.precomputed.call(decode, key, data) if self.precomputed.done else decode(key, data)
-        )
 
     def _read_raw(self, key: StorageKey) -> bytes | None:
         if self._dropped and self.is_dropped(key):

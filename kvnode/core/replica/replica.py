@@ -15,13 +15,11 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from typing import NamedTuple, assert_never
 
 from kvnode.core.base.codes import NEW_WRITES
 from kvnode.core.base.request_ids import RequestIdAllocator, is_client_request
 from kvnode.core.base.spans import Spans, single
-from kvnode.core.constants import CONTEXT_ENTRIES_MAX, COUNTER_WRITERS_KEPT
 from kvnode.core.keys import Partition, StorageKey, keyspace_of
 from kvnode.core.messages.events import (
     ClientWrite,
@@ -34,10 +32,12 @@ from kvnode.core.messages.events import (
     Status,
     WriteKind,
 )
+from kvnode.core.replica import fast_path
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.dots import DotIssuer
 from kvnode.core.replica.hash_trees import HashTrees, trees_of
 from kvnode.core.replica.journal import Journal
+from kvnode.core.replica.leaves import metadata_fingerprint
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.paxos_marks import PaxosMarks
 from kvnode.core.replica.proofs import UnprovenPartitions
@@ -71,26 +71,26 @@ from kvnode.core.versions.payloads import with_payloads
 from kvnode.core.versions.record import (
     DamagedRecord,
     Encoded,
-    EncodedChange,
-    compiled,
+    Single,
     decode,
+    decode_single,
     encode,
+    encode_vote,
     metadata_of,
 )
 from kvnode.core.versions.record_size import fits, measure
 from kvnode.core.versions.resolve import is_open
 from kvnode.core.versions.types.header import cleared_by
-from kvnode.core.versions.types.table import is_convergent
+from kvnode.core.versions.types.table import is_convergent, is_permanent
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.operation import Change, FutureRecord, Site
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
 
+_new = tuple.__new__  # Builds a named tuple in half the time that its constructor takes.
 _NOTHING = Encoded(b"")
 # Looked up once, because access to enum members is slow.
 _DONE, _WRITE, _REPAIR = Status.DONE, WriteKind.WRITE, WriteKind.REPAIR
-_accept_encoded = compiled("accept_write")
-_accept_count = compiled("accept_count")
 
 
 class AppliedWrite(NamedTuple):
@@ -101,8 +101,8 @@ class AppliedWrite(NamedTuple):
     kind: WriteKind
     index_of_version: int
     change: Change | None
-    """The decoded result of the write. None if the fast path built `encoded` without decoding; the
-    record then contains only the new version.
+    """The decoded result of the write. None if it took the fast path; the record then contains only
+    the new version.
     """
     number: bytes = b""
     """The counter's new value, if the fast path applied an increment."""
@@ -127,7 +127,7 @@ class Replica(RecordStore):
     """Applies clients' writes to this node's records, and serves other nodes' reads and writes."""
 
     __slots__ = (
-        "_issuer", "_partition_shift", "behind_ms", "clock", "has_repair_space",
+        "_issuer", "_partition_shift", "_vote", "behind_ms", "clock", "has_repair_space",
         "has_reserve", "is_behind", "losses", "narrow", "newest_member", "number",
         "refuses", "round_trips_us", "space", "topology",
     )  # fmt: skip
@@ -157,6 +157,7 @@ class Replica(RecordStore):
             topology, node_clock, trees, proofs, conflicts, request_ids, Journal(clock), marks
         )
         self.number = number
+        self._vote = encode_vote(number)
         self.clock = clock
         self.is_behind = False
         """Whether another node may hold hints for this one (kvnode.core.jobs.rejoin.contact)."""
@@ -336,25 +337,9 @@ class Replica(RecordStore):
         # A full disk accepts a delete, but not the counter that the delete may turn out to have
         # missed. Repeating the delete would therefore never reset the counter.
         may_miss_counter = self.refuses is not None and type(operation) is Delete
-        if now < write.deadline_us and not may_miss_counter and self._may_skip_decoding(key):
-            partition = self._partition(key)
-            apply, dot, number = operation.apply_encoded, self._issuer.next(partition), b""
-            kind = _WRITE
-            if type(operation) is Touch:
-                encoded, kind = self._renew_encoded(write, operation, dot, now_ms), _REPAIR
-            elif type(operation) is Increment:
-                encoded, number = operation.add_encoded(
-                    write, self._records[key], dot, self.number, now_ms
-                )
-            elif self.precomputed.done:
-                encoded = self.precomputed.call(apply, write, self._records[key], dot, self.number)
-            else:
-                encoded = apply(write, self._records[key], dot, self.number)
-            if encoded is not None:
-                self.node_clock.add(partition, dot)
-                self._issuer.spend(partition, dot)
-                self._commit_encoded(key, encoded)
-                return AppliedWrite(encoded[0], kind, 0, None, number)
+        is_usual = now < write.deadline_us and not may_miss_counter
+        if is_usual and (applied := self._coordinate_single(write, now_ms)) is not None:
+            return applied
         mine = self.peek(key)
         if (change := operation.earlier_attempt(write, mine)) is None:
             is_doubtful = type(operation) is Increment and self._may_be_superseded(key, mine)
@@ -462,7 +447,7 @@ class Replica(RecordStore):
         """
         if now > request.deadline_us:
             return ReplicaWriteReply(request.id, Status.REFUSED_LATE, _NOTHING)
-        if self.accept_without_decoding(request):
+        if self.accept_single(request):
             return ReplicaWriteReply(request.id, _DONE, _NOTHING)
         try:
             return self._merge(request)
@@ -496,7 +481,7 @@ class Replica(RecordStore):
 
     def _merge(self, request: ReplicaWrite) -> ReplicaWriteReply:
         key = request.key
-        theirs = self.decoded(key, request.record)
+        theirs = decode(key, request.record)
         if (refusal := self.refusal_of(request, theirs)) is not None:
             return ReplicaWriteReply(request.id, refusal, _NOTHING)
         mine = held = self.peek(key)
@@ -663,29 +648,10 @@ class Replica(RecordStore):
         # Calling Partition() would double the cost of this method.
         return int.from_bytes(key[:8]) >> self._partition_shift  # type: ignore[return-value]
 
-    # ---- single-version records, which the C extension edits without decoding them -------
+    # ---- single-version records (kvnode.core.replica.fast_path) --------------------------
 
-    def precompute_put(self, write: ClientWrite, stored: bytes | None) -> None:
-        """Compute and cache the result of applying a client's write to the record `stored`, so that
-        the main loop need not. Any thread may call this.
-        """
-        dot = self._issuer.next(self._partition(write.key))
-        self.precomputed.work(write.operation.apply_encoded, write, stored, dot, self.number)
-
-    def precompute_write(self, write: ReplicaWrite, stored: bytes | None) -> None:
-        """Compute and cache the result of applying a peer's write to the record `stored`, or else
-        decode both records, so that the main loop need not. Any thread may call this.
-        """
-        arguments = (stored, write.record, None if write.kind else self.number, CONTEXT_ENTRIES_MAX)
-        is_direct = write.kind in (_WRITE, _REPAIR) and not (write.version or write.fallback_for)
-        if is_direct and self.precomputed.work(_accept_encoded, write.key, *arguments):
-            return
-        with suppress(DamagedRecord):  # The main loop will detect and report the damage.
-            for data in filter(None, (write.record, stored)):
-                self.precomputed.work(decode, write.key, data)
-
-    def _may_skip_decoding(self, key: StorageKey) -> bool:
-        """Return whether a write may take the fast path, which edits the key's encoded record.
+    def _may_take_fast_path(self, key: StorageKey) -> bool:
+        """Return whether a write to a key may take the fast path.
 
         The record must be fetched and readable, the disk not full, and the keyspace not dropped.
         """
@@ -695,49 +661,70 @@ class Replica(RecordStore):
             return False
         return not (self._dropped and self.is_dropped(key))
 
-    def _renew_encoded(
-        self, write: ClientWrite, touch: Touch, dot: Dot, now_ms: int
-    ) -> EncodedChange | None:
-        """Apply a touch on the fast path, if its read has found no version that is new here."""
-        key, stored = write.key, self._records[write.key]
-        if write.remote is None or not stored or self.reaped(key) is not None:
+    def _coordinate_single(self, write: ClientWrite, now_ms: int) -> AppliedWrite | None:
+        """Apply a client's write on the fast path. Return None, and change nothing, otherwise."""
+        key, operation = write.key, write.operation
+        if not self._may_take_fast_path(key):
             return None
-        read, partition = write.remote.record, self._partition(key)
-        if len(read.versions) != 1 or not self.node_clock.has_seen(partition, read.versions[0].dot):
+        mine, partition = None, self._partition(key)
+        if (data := self._records[key]) and (mine := decode_single(key, data)) is None:
             return None
-        return touch.renew_encoded(write, stored, read, dot, now_ms)
+        has_read = write.remote is not None or operation.requires_read
+        if has_read and (mine is None or (mine := self._with_read(write, mine)) is None):
+            return None
+        dot = self._issuer.next(partition)
+        if (new := fast_path.apply_at_coordinator(write, mine, dot, self._vote, now_ms)) is None:
+            return None
+        self.node_clock.add(partition, dot)
+        self._issuer.spend(partition, dot)
+        self._commit_single(key, mine, new)
+        kind = _WRITE if operation.casts_vote else _REPAIR
+        return _new(AppliedWrite, (new.encoded, kind, 0, None, operation.number_in(new.version)))
 
-    def accept_without_decoding(self, request: ReplicaWrite, kind: WriteKind = _WRITE) -> bool:
+    def _with_read(self, write: ClientWrite, mine: Single) -> Single | None:
+        """Merge the read that an operation requires, if it has found no new version."""
+        key, remote = write.key, write.remote
+        if remote is None or not write.operation.requires_read or self.reaped(key) is not None:
+            return None
+        merged = fast_path.with_read(key, mine, remote.record)
+        if merged and self.node_clock.has_seen(self._partition(key), remote.record.versions[0].dot):
+            return merged
+        return None
+
+    def accept_single(self, request: ReplicaWrite, kind: WriteKind = _WRITE) -> bool:
         """Store a peer's write on the fast path, if the write supersedes the whole local record.
 
         The result equals that of `_merge`. For any other write, nothing is changed and the result
         is False. `kind` is WRITE, or PROPOSAL if the caller checks and promises the ballot. A
         repair qualifies too if it renews the stored version, as a touch does.
         """
-        key = request.key
-        voter: int | None = self.number
+        key, mine = request.key, None
+        # The trace of a purged tombstone can supersede the version of a repair.
+        if request.kind != kind and (request.kind != _REPAIR or self.reaped(key) is not None):
+            return False
+        if request.version or not self._may_take_fast_path(key):
+            return False
+        if (data := self._records[key]) and (mine := decode_single(key, data)) is None:
+            return False
+        if (theirs := decode_single(key, request.record)) is None:
+            return False
         if request.kind != kind:
-            # The trace of a purged tombstone can supersede the version of a repair.
-            if request.kind != _REPAIR or self.reaped(key) is not None:
-                return False
-            voter = None
-        if request.version or not self._may_skip_decoding(key):
+            new = fast_path.apply_repair(key, mine, theirs)
+        else:  # A proposal gets no vote.
+            new = fast_path.apply_at_replica(key, mine, theirs, b"" if kind else self._vote)
+        if new is None or self.clock.is_too_far(new.version.timestamp, self.wall_ms):
             return False
-        arguments = (key, self._records[key], request.record, voter, CONTEXT_ENTRIES_MAX)
-        change: EncodedChange | None = (
-            self.precomputed.call(_accept_encoded, *arguments)
-            if self.precomputed.done
-            else _accept_encoded(*arguments)
-        ) or _accept_count(*arguments, COUNTER_WRITERS_KEPT)
-        if change is None or self.clock.is_too_far(change[3], self.wall_ms):
+        if not self.node_clock.add_new(self._partition(key), new.version.dot):
             return False
-        if not self.node_clock.add_new(self._partition(key), Dot(*change[1:3])):
-            return False
-        # A proposal gets no vote, so it is stored as it was sent. No fingerprint covers votes.
-        self._commit_encoded(key, (request.record, *change[1:]) if kind else change)
+        self._commit_single(key, mine, new)
         return True
 
-    def _commit_encoded(self, key: StorageKey, change: EncodedChange) -> None:
-        record, _, _, timestamp, before, after, is_permanent = change
-        self.commit(key, record, fingerprints=(before, after), is_permanent=is_permanent)
-        self.clock.observe(timestamp, self.wall_ms)
+    def _commit_single(self, key: StorageKey, old: Single | None, new: Single) -> None:
+        before = 0 if old is None else metadata_fingerprint(key, old.metadata)
+        self.commit(
+            key,
+            new.encoded,
+            fingerprints=(before, metadata_fingerprint(key, new.metadata)),
+            is_permanent=is_permanent(new.version) and (old is None or is_permanent(old.version)),
+        )
+        self.clock.observe(new.version.timestamp, self.wall_ms)

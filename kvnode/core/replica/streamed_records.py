@@ -38,12 +38,12 @@ def _copy_new(replica: Replica, records: Records) -> Records:
     partition = replica.trees.partition_of(min(records))
     if partition != replica.trees.partition_of(max(records)):
         return {}
-    precomputed, clock, has_seen = replica.precomputed, replica.clock, replica.node_clock.has_seen
+    clock, has_seen = replica.clock, replica.node_clock.has_seen
     copies, impermanent = {}, []
     for key in replica.absent(records):
         data = records[key]
         try:
-            precomputed.call(verify, key, data) if precomputed.done else verify(key, data)
+            verify(key, data)
         except DamagedRecord:
             continue
         _, versions, entries, dots = HEAD.unpack_from(data)

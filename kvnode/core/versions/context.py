@@ -23,16 +23,14 @@ from hmac import compare_digest
 
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX, WATERMARK_ENTRIES_MAX
 from kvnode.core.keys import StorageKey
-from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Dot
-from kvnode.core.versions.record import compiled, decode_pairs, encode_pairs
+from kvnode.core.versions.dvvset import NOTHING_SEEN, Context
+from kvnode.core.versions.layout import PAIR
+from kvnode.core.versions.record import decode_pairs, encode_pairs
 
 FORMAT = 1
 MAC_BYTES = 16
 _HEAD = struct.Struct("<BH")
-_PAIR = struct.Struct("<QQ")
 _NO_DOTS = _HEAD.pack(FORMAT, 0)
-_NO_SINGLE_DOTS: frozenset[Dot] = frozenset()
-_sign, _open = compiled("sign_context"), compiled("open_context")
 
 
 class ForgedContext(Exception):
@@ -54,12 +52,6 @@ def sign_vector(cluster_key: bytes, key: StorageKey, vector: bytes) -> bytes:
 
     The result equals that of `sign_context`.
     """
-    signed: bytes | None = _sign(cluster_key, key, vector)
-    return sign_vector_py(cluster_key, key, vector) if signed is None else signed
-
-
-def sign_vector_py(cluster_key: bytes, key: StorageKey, vector: bytes) -> bytes:
-    """The Python implementation of `sign_vector`."""
     body = _NO_DOTS + vector
     return body + _mac(cluster_key, key, body)
 
@@ -72,15 +64,7 @@ def open_context(cluster_key: bytes, key: StorageKey, data: bytes) -> Context:
     """
     if not data:
         return NOTHING_SEEN
-    vector: dict[int, int] | None = _open(cluster_key, key, data, CONTEXT_ENTRIES_MAX)
-    if vector is None:
-        return open_context_py(cluster_key, key, data)
-    return Context(vector, _NO_SINGLE_DOTS)
-
-
-def open_context_py(cluster_key: bytes, key: StorageKey, data: bytes) -> Context:
-    """The Python implementation of `open_context`, for data that is not empty."""
-    pairs, rest = divmod(len(data) - _HEAD.size - MAC_BYTES, _PAIR.size)
+    pairs, rest = divmod(len(data) - _HEAD.size - MAC_BYTES, PAIR.size)
     dots = int.from_bytes(data[1 : _HEAD.size], "little")
     if pairs < dots or rest or data[0] != FORMAT:
         raise ForgedContext("invalid context")
@@ -105,12 +89,12 @@ def open_watermark(data: bytes) -> Mapping[int, int]:
     Raises:
         ForgedContext: The data contains a partial pair, or too many pairs.
     """
-    if len(data) % _PAIR.size or len(data) > WATERMARK_ENTRIES_MAX * _PAIR.size:
+    if len(data) % PAIR.size or len(data) > WATERMARK_ENTRIES_MAX * PAIR.size:
         raise ForgedContext(
             "the session's watermark (a version vector of the writes it has seen) must be at "
             f"most {WATERMARK_ENTRIES_MAX} pairs of 16 bytes, got {len(data):,} bytes"
         )
-    return dict(_PAIR.iter_unpack(data))
+    return dict(PAIR.iter_unpack(data))
 
 
 def widen_watermark(data: bytes, seen: Context) -> bytes:
@@ -124,7 +108,7 @@ def widen_watermark(data: bytes, seen: Context) -> bytes:
     pairs = dict(open_watermark(data))
     for actor, counter in (*sorted(seen.vector.items()), *sorted(seen.dots)):
         pairs[actor] = max(counter, pairs.get(actor, 0))
-    return b"".join(_PAIR.pack(*pair) for pair in sorted(pairs.items())[-WATERMARK_ENTRIES_MAX:])
+    return b"".join(PAIR.pack(*pair) for pair in sorted(pairs.items())[-WATERMARK_ENTRIES_MAX:])
 
 
 def _mac(cluster_key: bytes, key: StorageKey, body: bytes) -> bytes:

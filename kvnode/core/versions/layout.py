@@ -23,12 +23,8 @@ record's votes (VOTE_HEAD). The two are adjacent, so one call can unpack both.
 """
 VOTE_HEAD = struct.Struct("<QH")
 VOTE = struct.Struct("<IB")
-_PAIRS = tuple(struct.Struct(f"<{2 * count}Q") for count in range(9))
-
-
-def pairs_of(entries: int) -> struct.Struct:
-    """Return the struct for an encoded causal context with this many (actor, counter) pairs."""
-    return _PAIRS[entries] if entries < len(_PAIRS) else struct.Struct(f"<{2 * entries}Q")
+PAIR = struct.Struct("<QQ")
+"""An entry of a causal context: an actor and a counter."""
 
 
 def metadata_end(data: bytes) -> int:

@@ -22,6 +22,7 @@ from __future__ import annotations
 from collections.abc import Container
 
 from kvnode.core.versions.dvvset import (
+    NOTHING_SEEN,
     Context,
     Dot,
     Record,
@@ -29,6 +30,7 @@ from kvnode.core.versions.dvvset import (
     Vote,
     assemble,
     covers,
+    covers_all,
     find,
     find_write,
     join,
@@ -38,8 +40,9 @@ from kvnode.core.versions.dvvset import (
 from kvnode.core.versions.fills import drop_invalidated
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.paxos_note import keep_highest_ballot
-from kvnode.core.versions.touch_note import is_touched, keep_latest_touch, note_of
-from kvnode.core.versions.types.table import is_convergent, supersede
+from kvnode.core.versions.record import Single
+from kvnode.core.versions.touch_note import is_touched, keep_latest_touch, note_of, renews
+from kvnode.core.versions.types.table import includes, is_convergent, supersede
 
 
 def sync(left: Record, right: Record) -> Record:
@@ -78,8 +81,9 @@ def put(record: Record, version: Version, *, seen: Context, holds_all: bool = Tr
             delivered and deleted some of those writes.
     """
     context = with_event(join(record.context, seen), version.dot, holds_all=holds_all)
+    stamp, is_explicit = version.timestamp, version.is_explicit
     superseded = {
-        old.write_id for old in record.versions if has_seen(seen, old) or _postdates(version, old)
+        old.write_id for old in record.versions if is_overwritten(old, stamp, seen, is_explicit)
     }
     kept = {old.dot: old for old in record.versions if old.write_id not in superseded}
     kept[version.dot] = version
@@ -93,12 +97,31 @@ def replaced_at_put(
     record: Record, timestamp: Timestamp, *, seen: Context, is_explicit: bool
 ) -> list[Version]:
     """Return the versions that a client's write supersedes at its coordinator, newest first."""
-    replaced = [
-        old
-        for old in record.versions
-        if has_seen(seen, old) or (not is_explicit and old.timestamp < timestamp)
-    ]
+    replaced = [old for old in record.versions if is_overwritten(old, timestamp, seen, is_explicit)]
     return sorted(replaced, key=lambda old: old.timestamp, reverse=True)
+
+
+def is_overwritten(old: Version, timestamp: int, seen: Context, is_explicit: bool) -> bool:
+    """Return whether a client's write with this timestamp and context supersedes a version.
+
+    Only a write without a client-supplied causal context supersedes by timestamp.
+    """
+    return (not is_explicit and old.timestamp < timestamp) or has_seen(seen, old)
+
+
+def replaces(theirs: Single, mine: Single) -> bool:
+    """Return whether `sync` keeps only the version and the context of `theirs`.
+
+    False may also mean that only `sync` can decide.
+    """
+    new, old = theirs.version, mine.version
+    if covers(mine.context, new.dot) or not covers_all(theirs.context, mine.context):
+        return False
+    if new.extension and is_touched(new.extension):
+        return renews(new, old)
+    if not (new.type_tag or old.type_tag):
+        return True
+    return new.type_tag == old.type_tag and includes(new, old)
 
 
 def accept(mine: Record, theirs: Record, written: Dot) -> Record:
@@ -192,11 +215,8 @@ def has_seen(context: Context, version: Version) -> bool:
 
 
 def _postdates(version: Version, old: Version) -> bool:
-    """Return whether `version` supersedes `old` by having a newer timestamp.
-
-    Only a write without a client-supplied causal context supersedes by timestamp.
-    """
-    return not version.is_explicit and old.timestamp < version.timestamp
+    """Return whether `version` supersedes `old` by having a newer timestamp."""
+    return is_overwritten(old, version.timestamp, NOTHING_SEEN, version.is_explicit)
 
 
 def _has_dropped_write(record: Record, version: Version) -> bool:

@@ -24,6 +24,9 @@ Invariants:
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
+from functools import lru_cache
+from itertools import starmap
 from typing import Any, NamedTuple, NewType
 
 import mmh3
@@ -31,7 +34,7 @@ import mmh3
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX, EXPIRES_MS_MAX, SIBLINGS_MAX, VOTES_MAX
 from kvnode.core.keys import StorageKey
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version, Vote
-from kvnode.core.versions.hlc import Timestamp
+from kvnode.core.versions.hlc import LOGICAL_BITS, Timestamp
 from kvnode.core.versions.layout import (
     CHECKSUMMED,
     COMPRESSION_SHIFT,
@@ -40,12 +43,12 @@ from kvnode.core.versions.layout import (
     LAST,
     MASK,
     META,
+    PAIR,
     SEED,
     TOMBSTONE,
     VOTE,
     VOTE_HEAD,
     metadata_end,
-    pairs_of,
 )
 from kvnode.core.versions.layout import FORMAT as FORMAT
 from kvnode.core.versions.record_size import fits
@@ -58,49 +61,20 @@ DELETED, UNDECIDED, FOREVER = 0, 1, EXPIRES_MS_MAX
 or a counter, and FOREVER for a value without a TTL.
 """
 _digest = mmh3.mmh3_x64_128_uintdigest  # The fastest mmh3 function that computes this hash.
-_new = tuple.__new__  # `visible_value` takes 19 % less time than with the constructor.
-_SINGLE_VERSION = bytes((FORMAT, 1))
-_NO_DOTS = b"\x00\x00"
+_new = tuple.__new__  # Builds a named tuple in half the time that its constructor takes.
+_SINGLE_VERSION_AT = {
+    HEAD.pack(FORMAT, 1, entries, 0): HEAD.size + PAIR.size * entries
+    for entries in range(CONTEXT_ENTRIES_MAX + 1)
+}
+"""For the first bytes of each single-version record, the offset of the version's metadata."""
+_pairs = PAIR.iter_unpack
 _NO_SINGLE_DOTS: frozenset[Dot] = frozenset()
 _LENGTHS = struct.Struct("<IxxHQ")
 _LENGTHS_AT = 48  # The byte offset of the value's length within a version's metadata (META).
-# The byte offsets of these fields, counted back from the end of a version's metadata (META).
-_STAMP_MS_BACK, _EXPIRES_BACK, _FLAGS_BACK, _TYPE_BACK = 46, 24, 12, 11
-_NEVER = bytes(8)
+_STATE = struct.Struct("<16xQ16xQ4xBB10x")
+"""The timestamp, expiry, flags and type within a version's metadata (META)."""
+_TYPE_BACK = 11  # The byte offset of the type, counted back from the end of that metadata.
 _DIGEST_SEED = 0x64696765  # The hash seed: "dige" in ASCII.
-
-
-try:
-    from kvnode.core.versions import _fast_record
-except ImportError:  # The C extension was not built.
-    _fast_record = None  # type: ignore[assignment]
-HAS_EXTENSION = _fast_record is not None
-"""Whether the C extension is loaded."""
-
-
-EncodedChange = tuple[Encoded, int, int, Timestamp, int, int, bool]
-"""The result of a write that the C extension has applied directly to an encoded record.
-
-The fields are, in order:
-- the new record;
-- the actor, counter and timestamp of the new record's only version;
-- the hashes of the old record (0 if there was none) and the new record, for the hash trees;
-- True if neither record is a tombstone, has an expiry or can need cleanup.
-"""
-
-
-def compiled(name: str) -> Any:
-    """Return the C extension's function with this name.
-
-    If the extension is not built, return a stub that always returns None. Callers then fall back to
-    their Python implementation.
-    """
-    return getattr(_fast_record, name, lambda *_: None)
-
-
-_is_valid = compiled("is_valid")
-_visible_value = compiled("visible_value")
-_verified_digest = compiled("digest")
 
 
 class DamagedRecord(Exception):
@@ -123,26 +97,26 @@ def make_version(
 ) -> Version:
     """Build a `Version` from these fields, and compute its checksum over them and the key."""
     flags = is_tombstone * TOMBSTONE | is_explicit * EXPLICIT | compression << COMPRESSION_SHIFT
+    actor, counter = dot
     meta = CHECKSUMMED.pack(
-        *dot, timestamp, write_id, expires_ms, len(value), flags, type_tag, len(extension)
+        actor, counter, timestamp, write_id, expires_ms, len(value), flags, type_tag, len(extension)
     )
-    checksum = _hash(key, meta, extension, value)
-    return Version(
-        dot, timestamp, write_id, expires_ms, is_tombstone, is_explicit, type_tag, compression,
-        extension, checksum, value,
+    checksum = _hash(key, meta + extension, value)
+    return _new(
+        Version,
+        (
+            dot, timestamp, write_id, expires_ms, is_tombstone, is_explicit, type_tag, compression,
+            extension, checksum, value,
+        ),
     )  # fmt: skip
 
 
 def encode(key: StorageKey, record: Record) -> Encoded:
     """Encode a record for storage or for another node. The checksums include `key`."""
     assert fits(record)
-    versions, context = record.versions, record.context
-    head = HEAD.pack(FORMAT, len(versions), len(context.vector), len(context.dots))
-    metadata = b"".join([head, encode_pairs(context), *map(_encode_meta, versions)])
-    votes = _encode_votes(record)
-    tail = VOTE_HEAD.pack(_hash(key, metadata, votes), len(record.votes))
-    payload = [version.extension + version.value for version in versions]
-    return Encoded(b"".join((metadata, tail, votes, *payload)))
+    context, versions, _ = record
+    metadata = _encode_metadata(context, len(versions), b"".join(map(_encode_meta, versions)))
+    return _assemble(key, metadata, _encode_votes(record), versions)
 
 
 def decode(key: StorageKey, data: bytes, *, is_verified: bool = False) -> Record:
@@ -152,8 +126,10 @@ def decode(key: StorageKey, data: bytes, *, is_verified: bool = False) -> Record
         DamagedRecord: A checksum, a length or the format is wrong.
     """
     try:
-        is_verified = is_verified or _is_valid(key, data, CONTEXT_ENTRIES_MAX)
-        return _decode(key, data, is_verified=is_verified)
+        if (single := decode_single(key, data, is_verified=is_verified)) is None:
+            return _decode(key, data, is_verified=is_verified)
+        versions = (single.version,)
+        return _new(Record, (single.context, versions, _decode_votes(single.votes, versions)))
     except (struct.error, IndexError) as exc:
         raise DamagedRecord(f"record of {len(data)} bytes is cut short") from exc
 
@@ -164,8 +140,8 @@ def verify(key: StorageKey, data: bytes) -> None:
     Raises:
         DamagedRecord: A checksum, a length or the format is wrong.
     """
-    if _is_valid(key, data, CONTEXT_ENTRIES_MAX):
-        return  # The common case: the C extension has verified the record.
+    if _parse_single(key, data) is not None:
+        return
     try:
         _, start, count, _, votes_end = _check_head(key, data)
         _check_payload(key, data, start, count, votes_end)
@@ -203,46 +179,71 @@ class VisibleValue(NamedTuple):
 
 
 def visible_value(key: StorageKey, data: bytes) -> VisibleValue | None:
-    """Verify a single-version record and extract its value, in a tenth of the time of `decode`.
+    """Verify a single-version record and extract its value, without decoding the rest.
 
     Returns None if the record is corrupt, holds a typed value such as a counter, has siblings, or
     has a context that is not a pure version vector.
     """
-    found = _visible_value(key, data, CONTEXT_ENTRIES_MAX)
-    return visible_value_py(key, data) if found is None else _new(VisibleValue, found)
-
-
-def visible_value_py(key: StorageKey, data: bytes) -> VisibleValue | None:
-    """The Python implementation of `visible_value`."""
-    if data[:2] != _SINGLE_VERSION or data[4:6] != _NO_DOTS:
+    if (parsed := _parse_single(key, data)) is None:
         return None
-    try:
-        verify(key, data)
-    except DamagedRecord:
-        return None
-    end = HEAD.size + 16 * (data[2] | data[3] << 8)
-    _, _, timestamp, _, expires_ms, _, flags, tag, extra, _, _, votes = LAST.unpack_from(data, end)
+    (_, _, stamp, _, expires_ms, _, flags, tag, extra, _, _, _), metadata, _, payload = parsed
     if tag:
         return None
-    start = end + LAST.size + VOTE.size * votes + extra
-    is_tombstone = flags & TOMBSTONE != 0
-    vector = data[HEAD.size : end]
-    return VisibleValue(data[start:], timestamp, expires_ms, is_tombstone, vector, digest_of(data))
+    value, vector = data[payload + extra :], metadata[HEAD.size : -META.size]
+    digest = _digest(metadata, _DIGEST_SEED) & MASK
+    return _new(VisibleValue, (value, stamp, expires_ms, flags & TOMBSTONE != 0, vector, digest))
+
+
+class Single(NamedTuple):
+    """A record that has one version and no single dots, as nearly all records do.
+
+    It keeps its encoding, so a write can replace it with little decoding and encoding.
+    """
+
+    version: Version
+    context: Context
+    votes: bytes
+    """The encoded votes."""
+    metadata: bytes
+    encoded: Encoded
+
+
+def decode_single(key: StorageKey, data: bytes, *, is_verified: bool = False) -> Single | None:
+    """Decode a single-version record. Return None for any other, and for a damaged one."""
+    if (parsed := _parse_single(key, data, is_verified)) is None:
+        return None
+    fields, metadata, votes, payload = parsed
+    context = _new(Context, (dict(_pairs(metadata[HEAD.size : -META.size])), _NO_SINGLE_DOTS))
+    return _new(Single, (_decode_version(fields, data, payload), context, votes, metadata, data))
+
+
+def encode_single(key: StorageKey, version: Version, context: Context, votes: bytes) -> Single:
+    """Build a single-version record. The context must be within its limit, and list no dots."""
+    metadata = _encode_metadata(context, 1, _encode_meta(version))
+    encoded = _assemble(key, metadata, votes, (version,))
+    return _new(Single, (version, context, votes, metadata, encoded))
+
+
+def with_votes(key: StorageKey, single: Single, votes: bytes) -> Single | None:
+    """Return a single-version record with further encoded votes, or None if they are too many."""
+    version, context, held, metadata, _ = single
+    if (votes := _union(held, votes)) == held:
+        return single
+    if len(votes) > VOTES_MAX * VOTE.size:
+        return None
+    encoded = _assemble(key, metadata, votes, (version,))
+    return _new(Single, (version, context, votes, metadata, encoded))
+
+
+def encode_vote(owner: int) -> bytes:
+    """Encode a replica's vote for a record's only version."""
+    return VOTE.pack(owner, 0)
 
 
 def digest_of(data: bytes) -> int:
     """Return a hash of a verified record's state, excluding its votes."""
     digest: int = _digest(metadata_of(data), _DIGEST_SEED) & MASK
     return digest
-
-
-def verified_digest(key: StorageKey, data: bytes) -> int | None:
-    """Verify a record's checksums with the C extension, and return the same hash as `digest_of`.
-
-    None means that the record was not verified, and the caller must use `verify`.
-    """
-    found: int | None = _verified_digest(key, data, CONTEXT_ENTRIES_MAX)
-    return found
 
 
 def vector_of(data: bytes) -> bytes:
@@ -269,16 +270,14 @@ def absent_from(data: bytes) -> int | None:
     The result is the latest timestamp or expiry among its versions, in ms since 1970, or None if a
     value never expires.
     """
-    end = metadata_end(data)
-    due = 0
-    for at in range(end, end - data[1] * META.size, -META.size):
-        if not data[at - _FLAGS_BACK] & TOMBSTONE:
-            expiry = data[at - _EXPIRES_BACK : at - _EXPIRES_BACK + 8]
-            if expiry == _NEVER:
-                return None
-            due = max(due, int.from_bytes(expiry, "little"))
-        stamp_ms = data[at - _STAMP_MS_BACK : at - _STAMP_MS_BACK + 6]
-        due = max(due, int.from_bytes(stamp_ms, "little"))
+    end, due = metadata_end(data), 0
+    for at in range(end - data[1] * META.size, end, META.size):
+        stamp, expires_ms, flags, _ = _STATE.unpack_from(data, at)
+        if flags & TOMBSTONE:
+            expires_ms = 0
+        elif not expires_ms:
+            return None
+        due = max(due, expires_ms, stamp >> LOGICAL_BITS)
     return due
 
 
@@ -307,13 +306,10 @@ def expiry_of(data: bytes) -> int:
     The result is DELETED for a tombstone, FOREVER without a TTL, and UNDECIDED for a record that
     must be decoded first because it has siblings or a typed value such as a counter.
     """
-    end = metadata_end(data)
-    if data[1] != 1 or data[end - _TYPE_BACK]:
+    if data[1] != 1:
         return UNDECIDED
-    if data[end - _FLAGS_BACK] & TOMBSTONE:
-        return DELETED
-    expiry = data[end - _EXPIRES_BACK : end - _EXPIRES_BACK + 8]
-    return FOREVER if expiry == _NEVER else int.from_bytes(expiry, "little")
+    _, expires_ms, flags, tag = _STATE.unpack_from(data, metadata_end(data) - META.size)
+    return UNDECIDED if tag else DELETED if flags & TOMBSTONE else expires_ms or FOREVER
 
 
 def timestamp_of(data: bytes) -> int:
@@ -328,21 +324,44 @@ def encode_pairs(context: Context) -> bytes:
     The version vector comes first, sorted by actor. The ids (dots) of individually listed writes
     follow.
     """
-    assert len(context.vector) + len(context.dots) <= CONTEXT_ENTRIES_MAX
-    flat = [number for entry in sorted(context.vector.items()) for number in entry]
-    if context.dots:
-        flat += [number for dot in sorted(context.dots) for number in dot]
-    return pairs_of(len(flat) // 2).pack(*flat)
+    vector, dots = context
+    assert len(vector) + len(dots) <= CONTEXT_ENTRIES_MAX
+    pairs = b"".join(starmap(PAIR.pack, sorted(vector.items())))
+    return pairs + b"".join(starmap(PAIR.pack, sorted(dots))) if dots else pairs
 
 
 def decode_pairs(data: bytes, start: int, entries: int, dots: int) -> Context:
     """Return the context that `encode_pairs` wrote at `start`."""
-    flat = iter(pairs_of(entries + dots).unpack_from(data, start))
-    pairs = zip(flat, flat, strict=True)
+    middle = start + PAIR.size * entries
+    vector = dict(_pairs(data[start:middle]))
     if not dots:
-        return Context(dict(pairs), _NO_SINGLE_DOTS)
-    listed = list(pairs)
-    return Context(dict(listed[:entries]), frozenset(Dot(*pair) for pair in listed[entries:]))
+        return _new(Context, (vector, _NO_SINGLE_DOTS))
+    listed = _pairs(data[middle : middle + PAIR.size * dots])
+    return Context(vector, frozenset(starmap(Dot, listed)))
+
+
+def _parse_single(
+    key: StorageKey, data: bytes, is_verified: bool = False
+) -> tuple[tuple[Any, ...], bytes, bytes, int] | None:
+    """Parse and verify a single-version record. Return None for any other, or a damaged one.
+
+    The result has the fields of LAST, the metadata, the encoded votes and the payload's offset.
+    """
+    at = _SINGLE_VERSION_AT.get(data[: HEAD.size])
+    if at is None or len(data) < (start := at + LAST.size):
+        return None
+    fields = LAST.unpack_from(data, at)
+    _, _, _, _, _, length, _, _, extra, checksum, head_checksum, vote_count = fields
+    payload = start + VOTE.size * vote_count
+    metadata, votes = data[: at + META.size], data[start:payload]
+    if is_verified or (
+        vote_count <= VOTES_MAX
+        and len(data) == payload + extra + length
+        and _hash(key, metadata, votes) == head_checksum
+        and _hash(key, data[at : at + CHECKSUMMED.size], memoryview(data)[payload:]) == checksum
+    ):
+        return fields, metadata, votes, payload
+    return None
 
 
 def _decode(key: StorageKey, data: bytes, *, is_verified: bool) -> Record:
@@ -351,9 +370,7 @@ def _decode(key: StorageKey, data: bytes, *, is_verified: bool) -> Record:
     if not is_verified:
         _check_payload(key, data, start, count, votes_end)
     versions = _decode_versions(data, start, count, votes_end)
-    votes: tuple[Vote, ...] = ()
-    if vote_count:
-        votes = _decode_votes(data, votes_end - vote_count * VOTE.size, vote_count, versions)
+    votes = _decode_votes(data[votes_end - vote_count * VOTE.size : votes_end], versions)
     return Record(decode_pairs(data, HEAD.size, entries, dots), versions, votes)
 
 
@@ -401,47 +418,76 @@ def _check_payload(key: StorageKey, data: bytes, start: int, count: int, payload
 def _decode_versions(data: bytes, start: int, count: int, payload: int) -> tuple[Version, ...]:
     versions = []
     for offset in range(start, start + count * META.size, META.size):
-        (actor, counter, stamp, write_id, expires, length, flags, tag, extra, checksum) = (
-            META.unpack_from(data, offset)
-        )
-        end = payload + extra + length
-        versions.append(
-            Version(
-                Dot(actor, counter), stamp, write_id, expires, flags & TOMBSTONE != 0,
-                flags & EXPLICIT != 0, tag, flags >> COMPRESSION_SHIFT,
-                data[payload : payload + extra], checksum, data[payload + extra : end],
-            )
-        )  # fmt: skip
-        payload = end
+        # LAST also unpacks the bytes that follow, which are ignored.
+        versions.append(version := _decode_version(LAST.unpack_from(data, offset), data, payload))
+        payload += len(version.extension) + len(version.value)
     return tuple(versions)
 
 
-def _decode_votes(
-    data: bytes, start: int, count: int, versions: tuple[Version, ...]
-) -> tuple[Vote, ...]:
-    pairs = VOTE.iter_unpack(data[start : start + count * VOTE.size])
-    return tuple(sorted([Vote(owner, versions[index].dot) for owner, index in pairs]))
-
-
-def _encode_meta(version: Version) -> bytes:
-    flags = (
-        version.is_tombstone * TOMBSTONE
-        | version.is_explicit * EXPLICIT
-        | version.compression << COMPRESSION_SHIFT
-    )
-    return META.pack(
-        *version.dot, version.timestamp, version.write_id, version.expires_ms,
-        len(version.value), flags, version.type_tag, len(version.extension), version.checksum,
+def _decode_version(fields: tuple[Any, ...], data: bytes, payload: int) -> Version:
+    """Build a version from the fields of LAST, and from its payload at an offset in `data`."""
+    actor, counter, stamp, write_id, expires_ms, length, flags, tag, extra, checksum, _, _ = fields
+    value = payload + extra
+    return _new(
+        Version,
+        (
+            _new(Dot, (actor, counter)), stamp, write_id, expires_ms, flags & TOMBSTONE != 0,
+            flags & EXPLICIT != 0, tag, flags >> COMPRESSION_SHIFT, data[payload:value], checksum,
+            data[value : value + length],
+        ),
     )  # fmt: skip
 
 
+def _decode_votes(votes: bytes, versions: tuple[Version, ...]) -> tuple[Vote, ...]:
+    pairs = VOTE.iter_unpack(votes)
+    return tuple(sorted([_new(Vote, (owner, versions[index].dot)) for owner, index in pairs]))
+
+
+def _encode_metadata(context: Context, count: int, versions: bytes) -> bytes:
+    head = HEAD.pack(FORMAT, count, len(context.vector), len(context.dots))
+    return head + encode_pairs(context) + versions
+
+
+def _encode_meta(version: Version) -> bytes:
+    (
+        (actor, counter), stamp, write_id, expires_ms, is_tombstone, is_explicit, tag, compression,
+        extension, checksum, value,
+    ) = version  # fmt: skip
+    flags = is_tombstone * TOMBSTONE | is_explicit * EXPLICIT | compression << COMPRESSION_SHIFT
+    return META.pack(
+        actor,
+        counter,
+        stamp,
+        write_id,
+        expires_ms,
+        len(value),
+        flags,
+        tag,
+        len(extension),
+        checksum,
+    )
+
+
 def _encode_votes(record: Record) -> bytes:
-    if not record.votes:
-        return b""
     index = {version.dot: at for at, version in enumerate(record.versions)}
-    return b"".join(VOTE.pack(vote.owner, index[vote.dot]) for vote in record.votes)
+    return b"".join([VOTE.pack(owner, index[dot]) for owner, dot in record.votes])
 
 
-def _hash(*parts: bytes | memoryview) -> int:
-    low: int = _digest(b"".join(parts), SEED) & MASK
-    return low
+@lru_cache(maxsize=1_024)  # A cluster has few combinations of replicas.
+def _union(left: bytes, right: bytes) -> bytes:
+    """Merge two lists of encoded votes."""
+    return b"".join(starmap(VOTE.pack, sorted({*VOTE.iter_unpack(left + right)})))
+
+
+def _assemble(
+    key: StorageKey, metadata: bytes, votes: bytes, versions: Sequence[Version]
+) -> Encoded:
+    """Join the parts of a record, and add the head checksum."""
+    parts = [metadata, VOTE_HEAD.pack(_hash(key, metadata, votes), len(votes) // VOTE.size), votes]
+    for version in versions:
+        parts += version.extension, version.value
+    return b"".join(parts)  # type: ignore[return-value]
+
+
+def _hash(key: StorageKey, head: bytes, rest: bytes | memoryview) -> int:
+    return _digest(key + head + rest, SEED) & MASK

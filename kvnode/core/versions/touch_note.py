@@ -60,6 +60,12 @@ def without_note(extension: bytes) -> bytes:
     return extension[_NOTE.size :] if is_touched(extension) else extension
 
 
+def renews(version: Version, old: Version) -> bool:
+    """Return whether a version is a touched copy of the same write as `old`."""
+    is_same_write = version.write_id == old.write_id and version.timestamp == old.timestamp
+    return is_same_write and is_touched(version.extension)
+
+
 def touched_at(version: Version) -> int:
     """Return the timestamp of the write or the touch (TTL update) that last set a version's
     expiry.

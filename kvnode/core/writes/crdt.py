@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.versions.dvvset import Record
+from kvnode.core.versions.dvvset import Dot, Record, Version
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.merge import put
 from kvnode.core.versions.record import make_version
@@ -26,18 +26,27 @@ def with_state(
     """Return the change that replaces a record's versions by a state that includes them all."""
     if len(record.versions) == 1 and record.versions[0].value == state.value:
         return Change(record, record.versions[0])  # An earlier attempt has stored this state.
-    # Use the version's own id (dot) as its write id. The client's write id would not do, because
-    # two attempts of one write can produce different states.
-    version = make_version(
+    version = state_version(key, value_type, state, timestamp, site.dot)
+    others = tuple([old for old in record.versions if old.value != state.value])
+    before = Record(record.context, others, ())
+    return Change(put(before, version, seen=record.context, holds_all=site.holds_all), version)
+
+
+def state_version(
+    key: StorageKey, value_type: ValueType, state: EncodedState, timestamp: int, dot: Dot
+) -> Version:
+    """Return the version that stores a state.
+
+    Its write id is its own id (dot). The client's write id would not do, because two attempts of
+    one write can produce different states.
+    """
+    return make_version(
         key,
-        dot=site.dot,
+        dot=dot,
         timestamp=Timestamp(timestamp),
-        write_id=_DOT_AS_WRITE_ID.pack(*site.dot),
+        write_id=_DOT_AS_WRITE_ID.pack(*dot),
         value=state.value,
         is_tombstone=state.is_tombstone,
         is_explicit=True,
         type_tag=value_type.tag,
     )
-    others = tuple([old for old in record.versions if old.value != state.value])
-    before = Record(record.context, others, ())
-    return Change(put(before, version, seen=record.context, holds_all=site.holds_all), version)

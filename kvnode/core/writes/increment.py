@@ -17,11 +17,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 
-from kvnode.core.constants import CONTEXT_ENTRIES_MAX, COUNTER_WRITERS_KEPT, EXPIRES_MS_MAX
+from kvnode.core.constants import EXPIRES_MS_MAX
 from kvnode.core.keys import is_member
 from kvnode.core.typed_keys import wrong_type
-from kvnode.core.versions.dvvset import NOTHING_SEEN, Dot, Record, covers_all
-from kvnode.core.versions.record import EncodedChange, compiled, decode_pairs, vector_of
+from kvnode.core.versions.dvvset import Dot, Record, Version
 from kvnode.core.versions.types.counter import (
     COUNTER,
     WRITER_HAS_ENDED,
@@ -33,6 +32,7 @@ from kvnode.core.versions.types.counter import (
 )
 from kvnode.core.versions.types.table import type_of
 from kvnode.core.writes.counters import known_count, merged_count, stamp_of, with_count
+from kvnode.core.writes.crdt import state_version
 from kvnode.core.writes.operation import (
     Change,
     ClientWrite,
@@ -47,13 +47,15 @@ from kvproto.policy.counter_writers import writer_end_ms
 
 _split = struct.Struct(">QQ").unpack
 """Splits an increment's write id into the writer's id and the increment's sequence number."""
-_counter_state = compiled("counter_state")
-_count_encoded = compiled("apply_count")
 
 
 def has_ended(writer: int, now_ms: int) -> bool:
     """Return whether a writer id must be refused, because its total may be folded or purged."""
     return writer_end_ms(writer) <= now_ms
+
+
+def _number(count: CounterState) -> bytes:
+    return b"%d" % int(count.number())
 
 
 def _begins_field(write: ClientWrite, count: CounterState) -> bool:
@@ -135,36 +137,29 @@ class Increment(Operation):
         count = self._added(write, self._rebased(write, record, site.now_ms))
         return with_count(write, record, count, site)
 
-    def add_encoded(
-        self, write: ClientWrite, stored: bytes | None, dot: Dot, voter: int, now_ms: int
-    ) -> tuple[EncodedChange | None, bytes]:
-        """Do as `apply_encoded`, for an increment that only raises its writer's total. Also return
-        the counter's new value.
-
-        Raises:
-            InvalidWrite: The counter cannot be incremented.
-        """
-        if write.remote or self.suspect_writer or has_ended(_split(write.write_id)[0], now_ms):
-            return None, b""
-        if stored is None and not self.expires_ms and not is_member(write.key):
+    def successor(
+        self, write: ClientWrite, old: Version | None, dot: Dot, now_ms: int
+    ) -> Version | None:
+        """Return the counter's next state, if the increment only raises its writer's total."""
+        writer, number = _split(write.write_id)
+        if self.suspect_writer or not number or has_ended(writer, now_ms):
+            return None
+        if old is None and not self.expires_ms and not is_member(write.key):
             count = COUNTER.empty
-        elif stored and (state := _counter_state(write.key, stored, CONTEXT_ENTRIES_MAX)):
-            count = COUNTER.decode(state)
-            if not count.totals.of or self._changes_base(write, count, now_ms):
-                return None, b""
+        elif old is not None and old.type_tag == COUNTER.tag:
+            count = COUNTER.decode(old.value)
+            if count.header or not count.totals.of or self._changes_base(write, count, now_ms):
+                return None
         else:
-            return None, b""
-        count = self._added(write, count)
-        state, stamp = COUNTER.encode(count), stamp_of(write, count)
-        change = _count_encoded(
-            write.key, stored, state, stamp, *dot, voter, CONTEXT_ENTRIES_MAX, COUNTER_WRITERS_KEPT
-        )
-        if change is not None and write.seen is not NOTHING_SEEN:
-            # The client would get the record's context, which must cover what the client has seen.
-            vector = vector_of(change[0])
-            if not covers_all(decode_pairs(vector, 0, len(vector) // 16, 0), write.seen):
-                return None, b""
-        return change, b"%d" % int(count.number())
+            return None
+        if (added := self._added(write, count)) is count:
+            return None  # This is a retry.
+        state = COUNTER.encoded(added)
+        return state_version(write.key, COUNTER, state, stamp_of(write, added), dot)
+
+    def number_in(self, version: Version) -> bytes:
+        """Return the counter's value."""
+        return _number(COUNTER.decode(version.value))
 
     def outcome(
         self, write: ClientWrite, change: Change, states: Sequence[Record], now_ms: int
@@ -183,10 +178,8 @@ class Increment(Operation):
         is_overtaken = known is not None and known != (number, self.amount)
         if (reset := count.cut().of.get(writer)) is not None and reset.number >= number:
             count = COUNTER.state_of(change.record.versions)
-        return WriteOutcome(
-            latest=known.number if known is not None and is_overtaken else 0,
-            number=b"%d" % int(count.number()),
-        )
+        latest = known.number if known is not None and is_overtaken else 0
+        return WriteOutcome(latest=latest, number=_number(count))
 
     def _added(self, write: ClientWrite, count: CounterState) -> CounterState:
         writer, number = _split(write.write_id)

@@ -23,7 +23,6 @@ from kvnode.core.keys import StorageKey
 from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version
-from kvnode.core.versions.record import EncodedChange
 from kvproto.formats.reasons import ErrorWithReason
 from kvproto.formats.timestamps import ms_of_hlc
 
@@ -153,6 +152,8 @@ class Operation:
     """Whether the result reveals the key's value, so that the client also needs read permission."""
     is_plain: ClassVar[bool] = False
     """Whether the operation is a put or a delete, which skips the routing rules of the others."""
+    casts_vote: ClassVar[bool] = True
+    """Whether the version from `successor` is a new write. If not, it keeps the old one's votes."""
     requires_replica: ClassVar[bool] = False
     """Whether only a replica may coordinate the operation, and never a fallback node."""
     requires_read: ClassVar[bool] = False
@@ -203,18 +204,23 @@ class Operation:
         """
         raise NotImplementedError
 
-    @staticmethod
-    def apply_encoded(
-        write: ClientWrite, stored: bytes | None, dot: Dot, voter: int
-    ) -> EncodedChange | None:
-        """Apply the write directly to the encoded record, and add the vote of the coordinator
-        `voter`.
+    def successor(
+        self, write: ClientWrite, old: Version | None, dot: Dot, now_ms: int
+    ) -> Version | None:
+        """Return the version that replaces a key's only version, or that a new key gets.
 
-        This is only a fast path. The result is None if the caller must use `apply`. Otherwise the
-        new record has a single version and exactly the bytes that `apply` would lead to, and the
-        client's result is the default `WriteOutcome`.
+        This is only a fast path (kvnode.core.replica.fast_path), so None leaves the write to
+        `apply`. Any other result must be the only version that `apply` would leave, and `outcome`
+        must have nothing to report except `number_in` that version.
+
+        Raises:
+            InvalidWrite: The operation cannot be applied to this version.
         """
         return None
+
+    def number_in(self, version: Version) -> bytes:
+        """Return the `number` of the client's result, for a version from `successor`."""
+        return b""
 
     def outcome(
         self, write: ClientWrite, change: Change, states: Sequence[Record], now_ms: int

@@ -15,21 +15,20 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kvnode.core.base.codes import WriteKind
-from kvnode.core.constants import CONTEXT_ENTRIES_MAX
 from kvnode.core.versions.duplicates import (
     CLIENT_BYTES,
     WriteIdentity,
     encode_replaced,
     has_replaced,
     identity_of,
+    is_replaced_by,
     latest_of,
 )
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version, find_write, join
 from kvnode.core.versions.fills import is_refused
 from kvnode.core.versions.hlc import Timestamp
-from kvnode.core.versions.layout import EXPLICIT, TOMBSTONE
-from kvnode.core.versions.merge import has_seen, newest_rival, put, replaced_at_put
-from kvnode.core.versions.record import EncodedChange, compiled, make_version
+from kvnode.core.versions.merge import has_seen, is_overwritten, newest_rival, put, replaced_at_put
+from kvnode.core.versions.record import make_version
 from kvnode.core.versions.types.counter import COUNTER, CounterBase
 from kvnode.core.versions.types.table import type_of
 from kvnode.core.writes.counters import is_restart, known_count, merged_count, with_count
@@ -42,8 +41,6 @@ from kvnode.core.writes.operation import (
     WriteOutcome,
 )
 from kvproto.formats.reasons import Reason
-
-_put_encoded = compiled("apply_put")
 
 
 def _unseen(write: ClientWrite, record: Record) -> Iterator[Version]:
@@ -89,33 +86,38 @@ class _Overwrite(Operation):
         if mistimed and not self.is_explicit:
             seen = join(seen, Context({}, mistimed))
         replaced = replaced_at_put(record, timestamp, seen=seen, is_explicit=self.is_explicit)
-        inherited = [old.extension for old in replaced]
-        version = make_version(
+        extension = encode_replaced(
+            self._identity(write), map(identity_of, replaced), [old.extension for old in replaced]
+        )
+        version = self._version(write, site.dot, extension)
+        return Change(put(record, version, seen=seen, holds_all=site.holds_all), version)
+
+    def successor(
+        self, write: ClientWrite, old: Version | None, dot: Dot, now_ms: int
+    ) -> Version | None:
+        if self.is_tombstone and is_restart(write):
+            return None
+        if old is None:
+            return self._version(write, dot, b"")
+        if old.type_tag or not is_overwritten(old, write.timestamp, write.seen, self.is_explicit):
+            return None
+        own, held = self._identity(write), identity_of(old)
+        if old.write_id == write.write_id or is_replaced_by(own, held, old.extension):
+            return None  # This is a retry.
+        return self._version(write, dot, encode_replaced(own, (held,), (old.extension,)))
+
+    def _version(self, write: ClientWrite, dot: Dot, extension: bytes) -> Version:
+        return make_version(
             write.key,
-            dot=site.dot,
-            timestamp=timestamp,
+            dot=dot,
+            timestamp=Timestamp(write.timestamp),
             write_id=write.write_id,
             value=self.value,
             expires_ms=self.expires_ms,
             is_tombstone=self.is_tombstone,
             is_explicit=self.is_explicit,
-            extension=encode_replaced(self._identity(write), map(identity_of, replaced), inherited),
+            extension=extension,
         )
-        return Change(put(record, version, seen=seen, holds_all=site.holds_all), version)
-
-    @staticmethod
-    def apply_encoded(
-        write: ClientWrite, stored: bytes | None, dot: Dot, voter: int
-    ) -> EncodedChange | None:
-        operation = write.operation
-        if write.seen.dots or (type(operation) is Delete and is_restart(write)):
-            return None
-        flags = (type(operation) is Delete) * TOMBSTONE | operation.is_explicit * EXPLICIT
-        change: EncodedChange | None = _put_encoded(
-            write.key, stored, write.seen.vector, write.write_id, write.timestamp,
-            operation.expires_ms, flags, operation.value, *dot, voter, CONTEXT_ENTRIES_MAX,
-        )  # fmt: skip
-        return change
 
     def outcome(
         self, write: ClientWrite, change: Change, states: Sequence[Record], now_ms: int

@@ -12,12 +12,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from kvnode.core.base.codes import WriteKind
-from kvnode.core.constants import CONTEXT_ENTRIES_MAX
-from kvnode.core.versions.dvvset import Context, Dot, Record, Version, covers_all, join
+from kvnode.core.versions.dvvset import Context, Dot, Record, Version, join
 from kvnode.core.versions.hlc import Timestamp, timestamp
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.paxos_note import without_paxos_note
-from kvnode.core.versions.record import EncodedChange, compiled, encode, make_version
+from kvnode.core.versions.record import make_version
 from kvnode.core.versions.resolve import (
     Confidence,
     awaits_merge,
@@ -42,7 +41,6 @@ from kvnode.core.writes.operation import Change, ClientWrite, Operation, Site, W
 NO_SUCH_KEY = WriteOutcome(number=b"0")
 TYPED_KEY = b"1"
 """The `number` in the result of a touch that has found a typed key."""
-_touch_encoded = compiled("apply_touch")
 
 
 @dataclass(slots=True)
@@ -51,6 +49,7 @@ class Touch(Operation):
 
     expires_ms: int
 
+    casts_vote = False
     requires_read = requires_replica = True
 
     def outcome_without_write(
@@ -105,19 +104,13 @@ class Touch(Operation):
         version = next(one for one in record.versions if one.write_id == newest.write_id)
         return Change(record, version, WriteKind.REPAIR)
 
-    def renew_encoded(
-        self, write: ClientWrite, stored: bytes, read: Record, dot: Dot, now_ms: int
-    ) -> EncodedChange | None:
-        """Do as `apply_encoded`, but add no vote. `read` is the replicas' record, which has one
-        version.
-        """
-        if read.context.dots or not covers_all(read.context, write.seen):
-            return None  # The client gets the new record's context, which must cover its session.
-        change: EncodedChange | None = _touch_encoded(
-            write.key, stored, encode(write.key, read), write.timestamp, self.expires_ms, now_ms,
-            *dot, CONTEXT_ENTRIES_MAX,
-        )  # fmt: skip
-        return change
+    def successor(
+        self, write: ClientWrite, old: Version | None, dot: Dot, now_ms: int
+    ) -> Version | None:
+        """Return the renewed copy of a live value that has not been touched later."""
+        if old is None or old.type_tag or old.is_absence(now_ms):
+            return None
+        return self._renewed(write, old, dot) if touched_at(old) < write.timestamp else None
 
     def outcome(
         self, write: ClientWrite, change: Change, states: Sequence[Record], now_ms: int

@@ -13,24 +13,15 @@ from prometheus_client.core import InfoMetricFamily
 from prometheus_client.registry import Collector, CollectorRegistry
 
 import kvnode
-from kvnode.core.versions.record import HAS_EXTENSION
 
 
 class Build(Collector):
     """Exports the `kvnode_build` info metric."""
 
     def collect(self) -> Iterator[InfoMetricFamily]:
-        """Yield the versions of kvnode and Python, and whether the C extension is loaded."""
-        labels = {
-            "version": kvnode.__version__,
-            "python": platform.python_version(),
-            "with_c_extension": "true" if HAS_EXTENSION else "false",
-        }
-        yield InfoMetricFamily(
-            "kvnode_build",
-            "Versions of kvnode and Python, and whether the C extension is loaded.",
-            value=labels,
-        )
+        """Yield the versions of kvnode and Python."""
+        labels = {"version": kvnode.__version__, "python": platform.python_version()}
+        yield InfoMetricFamily("kvnode_build", "Versions of kvnode and Python.", value=labels)
 
 
 def add_process(registry: CollectorRegistry) -> None:

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
 
 from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey
@@ -33,7 +32,6 @@ from kvnode.runtime.disk.staging import Staging, ends_of, has_large
 from kvnode.runtime.disk.threads import Threads
 from kvnode.storage.port import Engine
 
-Precompute = Callable[[Sequence[Event], Any, bytes | None], None]
 _BRIEF_KEYS = 4
 """A turn with more cold records than this does not wait for them."""
 
@@ -48,8 +46,6 @@ class ColdReads:
         threads: Runs the disk reads. Defaults to a new thread pool.
         submit: Receives the events whose records have been loaded.
         on_crash: Called with any exception that is not a storage error.
-        precompute: Called in the reader thread with the deferred events and each record that was
-            loaded for them.
         on_heads: Receives the heads for the next turn, which changes what `plan` returns.
         wait_s: How long a turn that needs only a few cold records waits for them.
     """
@@ -63,7 +59,6 @@ class ColdReads:
         *,
         submit: Callable[[list[Event]], None],
         on_crash: Callable[[BaseException], None],
-        precompute: Precompute = lambda *_: None,
         on_heads: Callable[[dict[bytes, bytes]], None] = lambda _: None,
         wait_s: float = 0.0,
     ) -> None:
@@ -74,7 +69,6 @@ class ColdReads:
         self._wait_s = wait_s
         self._on_heads = on_heads
         self._submit = submit
-        self._precompute = precompute
 
     def without_cold(self, events: list[Event], keys: list[StorageKey]) -> list[Event]:
         """Return the events that can run now, and defer those with cold records or large values.
@@ -99,9 +93,7 @@ class ColdReads:
         if self._wait_s and is_alone and self.readers.warm_briefly(keys, self._wait_s):
             return events
         now, later = split(events, lambda event: not cold.isdisjoint(self._plan([event]).records))
-        self.readers.warm(
-            sorted(cold), partial(self._submit, later), partial(self._precompute, later)
-        )
+        self.readers.warm(sorted(cold), partial(self._submit, later))
         return now
 
     def _is_staged(self, event: Event) -> bool:
@@ -116,8 +108,7 @@ class ColdReads:
         loaded.
         """
         needs = self._plan([event])
-        # A write that is stored only as a hint needs no record. Pass its key to the reader threads
-        # anyway, because they also run the precomputation.
+        # A write that is stored only as a hint needs no record, but waits behind the same reads.
         keys = needs.records or [split_hint_key(needs.hints[0])[1]]
         self.readers.waiting += len(keys)
 
@@ -127,9 +118,7 @@ class ColdReads:
                 return
             # Read even cached records in a reader thread, because a large one would stall the main
             # loop.
-            self.readers.warm(
-                keys, partial(self._submit, [event]), partial(self._precompute, [event])
-            )
+            self.readers.warm(keys, partial(self._submit, [event]))
 
         self._staging.begin(ends_of(event, needs), read)
 

@@ -21,7 +21,7 @@ from kvnode.core.constants import COLD_READERS
 from kvnode.core.messages.events import Instant
 from kvnode.runtime.clock import Clock
 from kvnode.runtime.disk.threads import Done, ThreadPool, Threads
-from kvnode.storage.port import Engine, OnRead
+from kvnode.storage.port import Engine
 
 BRIEF_WAIT_S = 0.0004
 """How long a node waits for a read that it expects from the page cache, which takes 0.05 to 0.2 ms
@@ -67,13 +67,8 @@ class DiskReaders:
         self.read = 0
         """The number of keys read since the node started."""
 
-    def warm(
-        self, keys: Sequence[bytes], then: Callable[[], None], on_read: OnRead | None = None
-    ) -> None:
-        """Load these records into memory, and then call `then` on the event loop.
-
-        `on_read` is called for each record, in the thread that read it.
-        """
+    def warm(self, keys: Sequence[bytes], then: Callable[[], None]) -> None:
+        """Load these records into memory, and then call `then` on the event loop."""
         share = -(-len(keys) // COLD_READERS)
         parts = [keys[at : at + share] for at in range(0, len(keys), share)]
         left = len(parts)
@@ -98,7 +93,7 @@ class DiskReaders:
 
         done = partial(self._call_on_loop, on_part)
         for part in parts:
-            self._threads.run(partial(self._engine.warm, Family.RECORDS, part, on_read), done)
+            self._threads.run(partial(self._engine.warm, Family.RECORDS, part), done)
 
     def warm_briefly(self, keys: Sequence[bytes], wait_s: float) -> bool:
         """Load a few records into memory, and return whether that has succeeded within `wait_s`.

@@ -8,7 +8,6 @@ directory with the manifest's arguments. Prometheus is the real program. Only ad
 from __future__ import annotations
 
 import http.client
-import importlib.util
 import json
 import re
 import shlex
@@ -27,6 +26,7 @@ import pytest
 import yaml
 
 import kvclient
+import kvnode
 from kvclient.testing.ports import HTTP_PORT_OFFSET
 from tests.support.processes.nodes import environment, finished, free_base, until
 
@@ -285,7 +285,6 @@ def test_prometheus_has_an_error_series_before_its_first_error(query):
     assert [each["value"][1] for each in of_every_node(query, series)] == ["0"] * 3
 
 
-def test_build_info_says_whether_the_extension_is_loaded(query):
-    is_built = importlib.util.find_spec("kvnode.core.versions._fast_record") is not None
+def test_build_info_has_the_version(query):
     labels = [each["metric"] for each in of_every_node(query, "kvnode_build_info")]
-    assert {each["with_c_extension"] for each in labels} == {str(is_built).lower()}
+    assert {each["version"] for each in labels} == {kvnode.__version__}

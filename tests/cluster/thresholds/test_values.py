@@ -16,7 +16,6 @@ from kvnode.cli.exports import importing
 from kvnode.core import constants
 from kvnode.core.base.batch import Family
 from kvnode.core.settings import Limits
-from kvnode.core.turns.precompute import PRECOMPUTE_FROM
 from kvnode.runtime.disk.staging import STAGED_FROM
 from kvnode.storage.chunks import CHUNK_BYTES
 from kvnode.storage.rocks import BLOB_BYTES
@@ -37,7 +36,6 @@ BOUNDARIES = {
     constants.METADATA_ONLY_BYTES,
     BLOB_BYTES,
     CHUNK_BYTES,
-    PRECOMPUTE_FROM,
     LARGE_BYTES,
     LIMITS.bulk_bytes,
     BOUNDS.bulk_bytes,

@@ -19,7 +19,6 @@ from kvnode.core.messages.events import (
     Status,
 )
 from kvnode.core.node import Node
-from kvnode.core.replica import replica
 from kvnode.core.replica.lost_ranges import LostRanges
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.record_store import RecordStore
@@ -28,7 +27,6 @@ from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.versions import record as records
 from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Record
 from kvnode.core.versions.record import DamagedRecord, decode
-from kvnode.core.writes import increment, put, touch
 from kvnode.lifecycle import store_completeness
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.storage.port import Engine
@@ -89,24 +87,10 @@ def _damage_is_absence() -> Sequence[Place]:
     return [(RecordStore, "held", read), (RecordStore, "peek", load)]
 
 
-_WITHOUT_C = [
-    (module, name, lambda *_: None)
-    for module, name in (
-        (replica, "_accept_encoded"),
-        (replica, "_accept_count"),
-        (increment, "_count_encoded"),
-        (put, "_put_encoded"),
-        (touch, "_touch_encoded"),
-        (records, "_is_valid"),
-    )
-]
-"""Patches that disable the C fast paths, which a mutant cannot modify."""
-
-
 @mutant("checksums ignored", breaks="3-records-are-in-order", seed=41)
 def _no_checksums() -> Sequence[Place]:
     """Record checksums are not verified, so corrupt data from the disk is used."""
-    return [(records, "_hash", lambda *_: 0), *_WITHOUT_C]
+    return [(records, "_hash", lambda *_: 0)]
 
 
 @mutant("partitions never marked unproven", breaks="5-damage-is-doubted", seed=2)

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from functools import reduce
 from typing import Any
 
-from kvnode.core.base.precompute import Precomputed
 from kvnode.core.jobs.conflicts.pruning import Pruner
 from kvnode.core.jobs.conflicts.settlement import Settlement
 from kvnode.core.keys import StorageKey
@@ -20,8 +19,7 @@ from kvnode.core.messages.events import (
     ReplicaWriteReply,
     WriteKind,
 )
-from kvnode.core.replica import replica, sibling_limit
-from kvnode.core.replica.leaves import fingerprint
+from kvnode.core.replica import fast_path, sibling_limit
 from kvnode.core.replica.replica import Replica
 from kvnode.core.requests.quorum import explain
 from kvnode.core.requests.quorum.optimistic_read import OptimisticRead
@@ -39,7 +37,7 @@ from kvnode.core.versions.dvvset import (
     find,
     with_vote,
 )
-from kvnode.core.versions.record import DamagedRecord, decode, encode
+from kvnode.core.versions.record import DamagedRecord, Single, decode, encode
 from kvnode.core.versions.resolve import Decision
 from kvnode.core.versions.touch_note import is_touched, touched_at
 from kvnode.core.writes.touch import Touch
@@ -60,23 +58,6 @@ def _repair_overwrites() -> Sequence[Place]:
         return merged(self, request, mine, theirs)
 
     return [(Replica, "_merged", broken)]
-
-
-@mutant("a stale precomputed result used", breaks="3-one-payload-a-dot", seed=9)
-def _stale_precomputation_used() -> Sequence[Place]:
-    """A result that a reader thread precomputed from a record is used even if another write has
-    changed the record since.
-    """
-    call = Precomputed.call
-
-    def broken(self: Precomputed, function: Any, about: Any, *arguments: Any) -> Any:
-        for each in [*self.done]:
-            if each.function is function and each.about == about:
-                self.done.remove(each)
-                return each.result
-        return call(self, function, about, *arguments)
-
-    return [(Precomputed, "call", broken)]
 
 
 @mutant("a sibling dropped", breaks="1-nothing-vanishes", seed=1)
@@ -240,27 +221,23 @@ def _touch_trusts_first_response() -> Sequence[Place]:
 @mutant("a touch ignores a later one", breaks="5-read-is-current")
 def _touch_ignores_later_one() -> Sequence[Place]:
     """The coordinator's fast path renews a version that has a later touch."""
-    renew = Touch.renew_encoded
+    successor = Touch.successor
 
-    def broken(self: Touch, write: ClientWrite, stored: bytes, read: Record, *more: Any) -> Any:
-        stamp = max(write.timestamp, touched_at(read.versions[0]) + 1)
-        return renew(self, write._replace(timestamp=stamp), stored, read, *more)
+    def broken(self: Touch, write: ClientWrite, old: Version | None, *more: Any) -> Any:
+        stamp = max(write.timestamp, touched_at(old) + 1 if old else 0)
+        return successor(self, write._replace(timestamp=stamp), old, *more)
 
-    return [(Touch, "renew_encoded", broken)]
+    return [(Touch, "successor", broken)]
 
 
 @mutant("a touch replaces a concurrent write", breaks="4-superseded-stays-so")
 def _touch_replaces_concurrent_write() -> Sequence[Place]:
     """A replica's fast path accepts a touch whose coordinator has not seen the stored version."""
-    accept = replica._accept_encoded
+    apply = fast_path.apply_repair
 
-    def broken(key: StorageKey, stored: bytes | None, sent: bytes, voter: Any, limit: int) -> Any:
-        if voter is None and stored:
-            mine, theirs = decode(key, stored), decode(key, sent)
-            new = theirs.versions[0]
-            if is_touched(new.extension) and not covers_all(theirs.context, mine.context):
-                hashes = fingerprint(key, stored), fingerprint(key, sent)
-                return sent, *new.dot, new.timestamp, *hashes, False
-        return accept(key, stored, sent, voter, limit)
+    def broken(key: StorageKey, mine: Single | None, theirs: Single) -> Single | None:
+        is_touch = mine is not None and is_touched(theirs.version.extension)
+        is_concurrent = is_touch and not covers_all(theirs.context, mine.context)
+        return theirs if is_concurrent else apply(key, mine, theirs)
 
-    return [(replica, "_accept_encoded", broken)]
+    return [(fast_path, "apply_repair", broken)]

@@ -30,7 +30,6 @@ from kvnode.core.messages.feed import ChangesResult
 from kvnode.core.messages.scans import ListResult
 from kvnode.core.node import Node, Turn
 from kvnode.core.ring.topology import Topology
-from kvnode.core.turns.precompute import precompute
 from kvnode.runtime.disk.threads import Done, Work
 from kvnode.runtime.peers.membership import RestartRequired
 from kvnode.runtime.pump import Pump
@@ -125,7 +124,7 @@ class ReaderThreads:
     """Simulates the threads that read from disk, and decides which records miss the cache.
 
     A read runs at once and completes after a random delay, so that its record may have changed by
-    the time a turn uses what was precomputed from it.
+    the time a turn uses it.
     """
 
     def __init__(self, host: Host, world: Cluster) -> None:
@@ -253,8 +252,6 @@ class CheckedPump(Pump):
             on_decided=on_decided,
             on_restored=lambda *response: host.restored.append(response),
             on_blocked=host.turn_away,
-            # Simulated values are small, so precompute for records of every size.
-            precompute=partial(precompute, least=0),
             clock=VirtualClock(host, world),
             reader_threads=threads,
         )

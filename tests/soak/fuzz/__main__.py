@@ -1,6 +1,6 @@
 """`python -m tests.soak.fuzz [TARGET ...]`: runs the fuzzers one after another.
 
-Needs atheris, and clang for the C extension (docs/internals/testing.md). A crash, a broken
+Needs atheris (docs/internals/testing.md). A crash, a broken
 invariant, an input that takes too long and too much memory are all findings: the input is saved,
 and the exit status is 1. Inputs that reach new code are kept, and the next run continues from them.
 """
@@ -9,12 +9,9 @@ from __future__ import annotations
 
 import argparse
 import importlib.util
-import os
 import re
-import shutil
 import subprocess
 import sys
-import sysconfig
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -22,8 +19,6 @@ from pathlib import Path
 from tests.soak.fuzz import TARGETS
 
 ROOT = Path(__file__).resolve().parents[3]
-_C_SOURCE = ROOT / "kvnode/core/versions/_fast_record.c"
-_C_TARGETS = ("context", "record")
 _LIMITS = ("-max_len=16384", "-timeout=30", "-rss_limit_mb=1024", "-malloc_limit_mb=256")
 
 
@@ -42,8 +37,6 @@ def main(words: Sequence[str] | None = None) -> int:
         parser.error(f"no target {unknown[0]!r}; there are {', '.join(TARGETS)}")
     if importlib.util.find_spec("atheris") is None:
         parser.error("atheris is not installed: run `python -m pip install 'atheris>=3,<4'`")
-    if shutil.which("clang") is None and any(name in _C_TARGETS for name in names):
-        parser.error(f"clang is not installed; the targets {', '.join(_C_TARGETS)} need it")
     passed = [_fuzz(name, options) for name in names]
     print(f"{len(passed)} targets fuzzed, {passed.count(False)} with a finding")
     return 0 if all(passed) else 1
@@ -56,16 +49,14 @@ def _fuzz(name: str, options: argparse.Namespace) -> bool:
     with tempfile.TemporaryDirectory() as scratch, (folder / "log").open("wb") as log:
         seeds = Path(scratch) / "seeds"
         seeds.mkdir()
-        extension, variables = _sanitized(Path(scratch)) if name in _C_TARGETS else ("", {})
         command = [
-            sys.executable, "-m", "tests.soak.fuzz.worker", name, options.seconds, seeds, extension,
+            sys.executable, "-m", "tests.soak.fuzz.worker", name, options.seconds, seeds,
             *_LIMITS, f"-seed={options.seed}", f"-artifact_prefix={folder}/",
             "-print_final_stats=1", folder / "corpus", seeds,
         ]  # fmt: skip
         status = subprocess.call(
             [str(word) for word in command],
             cwd=ROOT,
-            env={**os.environ, **variables},
             stdout=log,
             stderr=log,
         )
@@ -80,23 +71,6 @@ def _fuzz(name: str, options: argparse.Namespace) -> bool:
     totals = f"{executions:,} executions, {edges[0]} to {edges[-1]} edges, {peak_mib} MiB"
     print(f"{name}: {totals}", flush=True)
     return True
-
-
-def _sanitized(scratch: Path) -> tuple[str, dict[str, str]]:
-    """Build the C extension with coverage and sanitizers; return it and the environment for it."""
-    extension = scratch / "_fast_record.abi3.so"
-    command = [
-        "clang", "-g", "-O1", "-shared", "-fPIC", f"-I{sysconfig.get_path('include')}",
-        "-fsanitize=address,undefined,fuzzer-no-link", "-fsanitize-trap=undefined",
-        str(_C_SOURCE), "-o", str(extension),
-    ]  # fmt: skip
-    subprocess.run(command, check=True)
-    site_packages = Path(importlib.util.find_spec("atheris").origin).parents[1]
-    return str(extension), {
-        "LD_PRELOAD": str(site_packages / "asan_with_fuzzer.so"),
-        "ASAN_OPTIONS": "detect_leaks=0:quarantine_size_mb=32",  # CPython frees little at exit
-        "PYTHONMALLOC": "malloc",  # pymalloc's pools would hide an overflow of a small object
-    }
 
 
 if __name__ == "__main__":

@@ -1,30 +1,23 @@
 """The process in which one harness runs under atheris. tests.soak.fuzz.__main__ starts it.
 
-Arguments: the target, its CPU seconds, its seed directory, the instrumented C extension or an empty
-string, and then libFuzzer's own arguments.
+Arguments: the target, its CPU seconds, its seed directory, and then libFuzzer's own arguments.
 """
 
 from __future__ import annotations
 
 import hashlib
 import importlib
-import importlib.util
 import os
 import signal
 import sys
 import time
 from pathlib import Path
 
-_EXTENSION = "kvnode.core.versions._fast_record"
-
 
 def main() -> None:
     import atheris  # noqa: PLC0415 (not installed for the ordinary tests, which import all modules)
 
-    name, seconds, seed_folder, extension, *flags = sys.argv[1:]
-    if extension:
-        spec = importlib.util.spec_from_file_location(_EXTENSION, extension)
-        sys.modules[_EXTENSION] = importlib.util.module_from_spec(spec)
+    name, seconds, seed_folder, *flags = sys.argv[1:]
     with atheris.instrument_imports(include=["kvnode", "kvclient", "kvproto", "h11"]):
         target = importlib.import_module(f"tests.soak.fuzz.targets.{name}")
     for number, seed in enumerate(target.seeds()):

@@ -17,7 +17,6 @@ from threading import Lock
 from kvnode.core.base.batch import Change, Family, WriteBatch
 from kvnode.storage.memory import MemoryEngine
 from kvnode.storage.port import (
-    OnRead,
     Position,
     StorageFull,
     StorageStalled,
@@ -72,10 +71,10 @@ class FaultyEngine(MemoryEngine):
         """Return the keys that the test has marked as not cached. See kvnode.storage.port."""
         return super().cold(family, keys) + [key for key in keys if key in self.faults.cold]
 
-    def warm(self, family: Family, keys: Sequence[bytes], on_read: OnRead | None = None) -> None:
+    def warm(self, family: Family, keys: Sequence[bytes]) -> None:
         """Mark `keys` as cached. See kvnode.storage.port."""
         self.faults.cold.difference_update(keys)
-        super().warm(family, keys, on_read)
+        super().warm(family, keys)
 
     def stage(self, family: Family, key: bytes, end: bytes) -> Iterator[None]:
         """Take two steps that do nothing, and record them in `staged`."""

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 import pytest
 
@@ -23,13 +22,10 @@ from kvnode.core.messages.events import (
     Result,
     SessionId,
 )
-from kvnode.core.replica import record_store
-from kvnode.core.turns import precompute
 from kvnode.core.versions.record import digest_of
-from kvnode.core.writes.put import Delete, Put
-from kvnode.runtime.disk.staging import STAGED_FROM
+from kvnode.core.writes.put import Delete
 from kvnode.runtime.pump import now_us
-from kvnode.storage.port import OnRead, ReadFailure, StorageDamaged, StorageFenced, StorageFull
+from kvnode.storage.port import ReadFailure, StorageDamaged, StorageFenced, StorageFull
 from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.unit.core.builders import KEY, get
 from tests.unit.runtime.builders import Driven, turns, until
@@ -264,46 +260,6 @@ async def test_reads_of_large_records_are_spread_over_several_turns(
     driven.pump.close()
 
 
-async def test_large_values_are_hashed_and_copied_on_reader_threads(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """This holds whether the value is written, replaced or read."""
-    turn = threading.current_thread()
-    calls: list[tuple[str, bool]] = []
-
-    def noting(function: Callable[..., Any]) -> Callable[..., Any]:
-        def call(*arguments: Any) -> Any:
-            calls.append((function.__name__, threading.current_thread() is turn))
-            return function(*arguments)
-
-        return call
-
-    pytest.importorskip("kvnode.core.versions._fast_record", reason="the C extension is not built")
-    monkeypatch.setattr(Put, "apply_encoded", staticmethod(noting(Put.apply_encoded)))
-    visible = noting(record_store.visible_value)
-    monkeypatch.setattr(record_store, "visible_value", visible)
-    monkeypatch.setattr(precompute, "visible_value", visible)
-    large = b"v" * STAGED_FROM
-    driven = Driven(alone())
-    for number in (1, 2):
-        driven.pump.submit(write(large, number))
-        while len(driven.post.to_clients) < number:
-            await turns()
-            driven.sync()
-    driven.engine.faults.cold.add(KEY)
-    driven.node.coordinator.direct.has_met = True
-    (get_here,) = read().gets
-    direct = get_here._replace(epoch=driven.node.topology.epoch)
-    driven.pump.submit(ClientOps(SESSION, (direct,), ()))
-    while len(driven.post.to_clients) < 3:
-        await turns()
-    result = driven.post.to_clients[-1][1]
-    assert isinstance(result, GetResult)
-    assert result.value == large
-    assert calls == [("apply_encoded", False)] * 2 + [("visible_value", False)]
-    driven.pump.close()
-
-
 class SlowDisk:
     """Makes one key miss the cache, and blocks its disk read until `may_read` is set."""
 
@@ -315,10 +271,10 @@ class SlowDisk:
         engine.faults.cold.add(key)
         engine.warm = self.warm  # type: ignore[method-assign]
 
-    def warm(self, family: Family, keys: Sequence[bytes], on_read: OnRead | None = None) -> None:
+    def warm(self, family: Family, keys: Sequence[bytes]) -> None:
         assert self.may_read.wait(10)
         if not self.forgets:
-            self._warm(family, keys, on_read)
+            self._warm(family, keys)
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])

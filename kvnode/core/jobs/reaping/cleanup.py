@@ -247,7 +247,7 @@ class RecordCleanup(Service):
             replica.tombstones.note(key, None, data, replica.batch)
         elif not has_typed_version(data):
             return  # An ordinary value, whose expiry is so late that it looks like a cleanup time.
-        elif needs_sweep(replica.decoded(key, data), cutoff_ms):
+        elif needs_sweep(decode(key, data), cutoff_ms):
             self.typed.sweep(key, cutoff_ms)
         else:
             clean_up(key)
@@ -281,7 +281,7 @@ class RecordCleanup(Service):
                 return None
             try:
                 if reply.record:
-                    merged = sync(merged, self._replica.decoded(key, reply.record))
+                    merged = sync(merged, decode(key, reply.record))
             except DamagedRecord:
                 return None
         return merged

@@ -25,7 +25,7 @@ from kvnode.core.messages.events import (
 from kvnode.core.replica.replica import Replica
 from kvnode.core.requests.conditional.eligibility import Eligibility
 from kvnode.core.versions.paxos_note import Ballot, ballot_in, ballot_of, is_proposal, split_ballot
-from kvnode.core.versions.record import DamagedRecord, Encoded, only_extension, verify
+from kvnode.core.versions.record import DamagedRecord, Encoded, decode, only_extension, verify
 from kvnode.core.versions.types.table import is_convergent
 
 _NOTHING = Encoded(b"")
@@ -81,7 +81,7 @@ class KeyAcceptor:
         partition = replica.trees.partition_of(request.key)
         if not self._may_grant(partition, ballot):
             return ReplicaWriteReply(request.id, Status.REFUSED_BALLOT, _NOTHING)
-        is_stored = now <= request.deadline_us and replica.accept_without_decoding(
+        is_stored = now <= request.deadline_us and replica.accept_single(
             request, WriteKind.PROPOSAL
         )
         status = Status.DONE if is_stored else replica.on_write(request, now).status
@@ -94,7 +94,7 @@ class KeyAcceptor:
         verify(request.key, request.record)
         if (extension := only_extension(request.record)) and is_proposal(extension):
             return ballot_in(extension)
-        versions = self._replica.decoded(request.key, request.record).versions
+        versions = decode(request.key, request.record).versions
         (proposal,) = (one for one in versions if not is_convergent(one))
         return ballot_of(proposal)
 

@@ -12,6 +12,7 @@ concurrent requests is bounded.
 
 from __future__ import annotations
 
+import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from itertools import accumulate
@@ -48,9 +49,8 @@ from kvnode.core.requests.scan.tree_check import TreeCheck, xor_of_records
 from kvnode.core.tasks.runner import Runner, TaskGroup
 from kvnode.core.tasks.steps import Sleep, Steps
 from kvnode.core.typed_keys import MEMBER_MARK
-from kvnode.core.versions.record import UNDECIDED, DamagedRecord, compiled, expiry_of, verify
+from kvnode.core.versions.record import UNDECIDED, DamagedRecord, expiry_of, verify
 
-_compiled = compiled("filter_slice")
 _TOKEN_BYTES = 8
 _FREE_SKIPS = 4
 """A slice passes the unwanted members of this many keys without counting them as examined.
@@ -199,8 +199,7 @@ def slice_of(
         pairs = [pair for pair in pairs if is_entry(pair[0])]
     if span.hides_members:
         pairs = [pair for pair in pairs if MEMBER_MARK not in pair[0] or not is_member(pair[0])]
-    found = None if request.is_only_replica else _compiled(pairs, span.head, span.is_plain)
-    rows, states, expiries = found or sliced_py(pairs, span, verifies=request.is_only_replica)
+    rows, states, expiries = _sliced(pairs, span, verifies=request.is_only_replica)
     keys, records = zip(*rows, strict=True) if rows else ((), ())
     cut = every  # These are the pairs before `place`, unless the scan runs in reverse.
     if not request.with_records:
@@ -222,11 +221,10 @@ def slice_of(
 _Sliced = tuple[Sequence[tuple[StorageKey, bytes]], tuple[int, ...], tuple[int, ...]]
 
 
-def sliced_py(pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, verifies: bool) -> _Sliced:
+def _sliced(pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, verifies: bool) -> _Sliced:
     """Return the matching keys with their records, their record hashes and their expiry times.
 
-    This is the Python version of the C function `filter_slice`. It handles every kind of record,
-    and verifies the records' checksums if `verifies` is set.
+    The records' checksums are verified if `verifies` is set.
     """
     every = cast("Sequence[tuple[StorageKey, bytes]]", pairs)
     rows = [pair for pair in every if has_head(pair[0], span.head)]
@@ -256,7 +254,7 @@ def _state(key: StorageKey, data: bytes, *, verifies: bool) -> tuple[int, int]:
         if verifies:
             verify(key, data)
         return fingerprint(key, data), expiry_of(data)
-    except (DamagedRecord, IndexError):
+    except (DamagedRecord, IndexError, struct.error):
         return fingerprint_of_any(key, b""), UNDECIDED
 
 

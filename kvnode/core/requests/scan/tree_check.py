@@ -19,16 +19,12 @@ from kvnode.core.keys import StorageKey, partition_bounds
 from kvnode.core.messages.scans import SliceRequest
 from kvnode.core.replica.hash_trees import HashTrees
 from kvnode.core.replica.leaves import LEAVES, fingerprint_of_any, xor_of
-from kvnode.core.versions.record import compiled
 
-_compiled = compiled("filter_slice")
 _TOKEN_BYTES = 8
 
 
 def xor_of_records(pairs: Sequence[tuple[bytes, bytes]]) -> int:
     """Return the XOR of the fingerprints of these (key, record) pairs."""
-    if found := _compiled(pairs, b"", False):
-        return xor_of(found[1])
     return xor_of(fingerprint_of_any(StorageKey(key), data) for key, data in pairs)
 
 

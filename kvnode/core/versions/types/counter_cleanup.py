@@ -49,7 +49,7 @@ def gone_at(state: CounterState) -> int | None:
     if base is None:
         return None
     changed_ms = wall_ms(Timestamp(max(base.stamp, base.touched)))
-    # Nodes of releases up to 0.2.0 store "never expires" as the largest possible expiry.
+    # Records of releases up to 0.2.0 store "never expires" as the largest possible expiry.
     if 0 < base.expires_ms < EXPIRES_MS_MAX:
         return max(changed_ms, base.expires_ms)
     return changed_ms if state.value(0) is None else None
@@ -87,6 +87,12 @@ def cleanup_due(state: CounterState) -> int | None:
         if witness is None or last < witness:
             times.append(writer_end_ms(last))
     return min(times, default=None)
+
+
+def is_lasting(state: CounterState) -> bool:
+    """Return whether a state is that of a counter which has no expiry and needs no cleanup."""
+    has_expiry = state.base is not None and state.base.expires_ms
+    return state.header is None and not has_expiry and cleanup_due(state) is None
 
 
 def cleaned(state: CounterState, cutoff_ms: int) -> CounterState | None:

@@ -10,10 +10,10 @@ from collections.abc import Mapping, Sequence
 
 from kvnode.core.versions.dvvset import Dot, Record, Version, assemble
 from kvnode.core.versions.paxos_note import is_proposal, paxos_note_of
-from kvnode.core.versions.types.base import CleanupRule, EncodedState, ValueType
+from kvnode.core.versions.types.base import CleanupRule, Crdt, EncodedState, ValueType
 from kvnode.core.versions.types.blob import BLOB
 from kvnode.core.versions.types.counter import COUNTER
-from kvnode.core.versions.types.counter_cleanup import CounterCleanup
+from kvnode.core.versions.types.counter_cleanup import CounterCleanup, is_lasting
 from kvnode.core.versions.types.sketch import SKETCH, SketchCleanup
 
 TYPES: Mapping[int, ValueType] = {
@@ -44,6 +44,24 @@ def is_convergent(version: Version) -> bool:
     concurrent versions instead of conflicting with them.
     """
     return TYPES.get(version.type_tag, BLOB).is_convergent
+
+
+def includes(version: Version, other: Version) -> bool:
+    """Return whether a CRDT's version has all of the state of another of its type, and more."""
+    crdt = TYPES.get(version.type_tag)
+    if not isinstance(crdt, Crdt) or version.value == other.value:
+        return False
+    return crdt.dominates(crdt.decode(version.value), crdt.decode(other.value))
+
+
+def is_permanent(version: Version) -> bool:
+    """Return whether a record with only this version certainly neither expires, nor will be purged
+    or cleaned up.
+    """
+    if version.is_tombstone or version.expires_ms:
+        return False
+    tag = version.type_tag
+    return not tag or (tag == COUNTER.tag and is_lasting(COUNTER.decode(version.value)))
 
 
 def visible(record: Record, now_ms: int) -> tuple[Version, ...]:

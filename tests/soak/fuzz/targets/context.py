@@ -1,4 +1,4 @@
-"""Contexts and watermarks from clients. The C and the Python code must agree.
+"""Contexts and watermarks from clients.
 
 Input: the cluster key, the storage key and a context. The context is tried as it is, and again with
 a valid MAC, which no fuzzer could guess.
@@ -22,9 +22,9 @@ def seeds():
     ]
 
 
-def _opened(open_, secret, key, sealed):
+def _opened(secret, key, sealed):
     try:
-        return open_(secret, key, sealed)
+        return contexts.open_context(secret, key, sealed)
     except ForgedContext:
         return None
 
@@ -35,14 +35,12 @@ def check(data):
     body = given[: -contexts.MAC_BYTES]
     signed = body + contexts._mac(secret, key, body)
     for sealed in {given, signed} - {b""}:
-        found = _opened(contexts.open_context, secret, key, sealed)
-        assert found == _opened(contexts.open_context_py, secret, key, sealed)
+        found = _opened(secret, key, sealed)
         assert found is None or sealed == signed, "a forged context was accepted"
         if found is not None:
             assert seen_in(sealed) == (found.vector, found.dots), "the client reads it differently"
-            assert _opened(contexts.open_context, secret, key + b"x", sealed) is None
+            assert _opened(secret, key + b"x", sealed) is None
         assert not lacking(sealed, sealed)
-    assert contexts.sign_vector(secret, key, given) == contexts.sign_vector_py(secret, key, given)
     with suppress(ForgedContext):
         watermark = contexts.open_watermark(given)
         assert contexts.open_watermark(contexts.widen_watermark(given, context())) == watermark

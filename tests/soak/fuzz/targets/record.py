@@ -1,5 +1,4 @@
-"""Stored and replicated records. Each function of _fast_record.c must agree with its Python
-version.
+"""Stored and replicated records. The fast path must agree with the general path.
 
 Input: the storage key, the record that a replica holds, a record that it receives, and the fields
 of a client's put. Records are tried as they are, and again with their checksums corrected, because
@@ -13,20 +12,18 @@ from contextlib import suppress
 from itertools import pairwise
 
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX, VOTES_MAX
-from kvnode.core.keys import encode_key, head_of, is_storage_key
-from kvnode.core.messages.scans import KeyRange
-from kvnode.core.replica import replica
-from kvnode.core.requests.scan.slices import sliced_py
+from kvnode.core.keys import encode_key
 from kvnode.core.versions import record as records
 from kvnode.core.versions.duplicates import WriteIdentity, encode_replaced
 from kvnode.core.versions.dvvset import Context, Dot
 from kvnode.core.versions.dvvset import check as check_invariants
 from kvnode.core.versions.layout import CHECKSUMMED, META, VOTE, VOTE_HEAD, metadata_end
 from kvnode.core.versions.record import DamagedRecord
-from kvnode.core.versions.touch_note import TouchNote, with_note
+from kvnode.core.versions.touch_note import TouchNote, touched_at, with_note
 from kvnode.core.versions.types.counter import COUNTER, CounterBase, CounterState, WriterTotal
+from kvnode.core.versions.types.table import TYPES
 from tests.soak.fuzz.inputs import fields, joined
-from tests.support.core.c_writes import c_accept, c_put
+from tests.support.core.fast_writes import fast_accept, fast_write
 from tests.unit.core.builders import KEY, dot, put, record, stamp, tombstone, version, write_id
 
 _PUT = struct.Struct("<16sQQBQQI")
@@ -85,7 +82,7 @@ def _decoded(decode, key, data, **options):
         return None
 
 
-def _decode_in_python(key, data):
+def _decode_generally(key, data):
     try:
         return records._decode(key, data, is_verified=False)
     except (struct.error, IndexError):
@@ -93,56 +90,44 @@ def _decode_in_python(key, data):
 
 
 def _check_reading(key, data):
-    assert _decoded(records.decode, key, data) == _decoded(_decode_in_python, key, data)
-    assert records.visible_value(key, data) == records.visible_value_py(key, data)
-    if (digest := records.verified_digest(key, data)) is not None:
-        assert digest == records.digest_of(data)
-    for head, is_plain in ((head_of("default"), True), (b"", False), (b"", True)):
-        found = records.compiled("filter_slice")([(key, data)], head, is_plain)
-        if found is not None and is_storage_key(key):
-            span = KeyRange(b"", b"", head, is_plain)
-            assert found == sliced_py([(key, data)], span, verifies=False)
+    state = _decoded(records.decode, key, data)
+    assert state == _decoded(_decode_generally, key, data)
+    if state is not None and (shown := records.visible_value(key, data)) is not None:
+        assert (shown.value, shown.digest) == (state.versions[0].value, records.digest_of(data))
 
 
 def _check_writing(key, held, sent, request):
     id_, timestamp, expires, flags, actor, counter, owner = _PUT.unpack_from(
         request.ljust(_PUT.size, b"\0")
     )
-    # C must survive any input, and must agree with Python on the records that nodes can create.
-    limit, touch = CONTEXT_ENTRIES_MAX, records.compiled("apply_touch")
-    for accepted in (
-        replica._accept_encoded(key, held, sent, owner, limit),
-        replica._accept_count(key, held, sent, owner, limit, 8),
-        replica._accept_encoded(key, held, sent, None, limit),
-        touch(key, sent, held or sent, timestamp, expires, 0, actor, counter, limit),
-    ):
-        if accepted is not None:
-            records._check_head(key, accepted[0])
     pairs = request[_PUT.size :][: _PAIR.size * CONTEXT_ENTRIES_MAX]
     seen = dict(_PAIR.iter_unpack(pairs[: len(pairs) - len(pairs) % _PAIR.size]))
     write = put(
         value=sent[:40], expires_ms=expires, is_delete=bool(flags & 1), is_explicit=bool(flags & 2),
         key=key, seen=Context(seen), write_id=id_, timestamp=timestamp,
     )  # fmt: skip
-    write.operation.apply_encoded(write, held, Dot(actor, counter), owner)
     if held and not _is_canonical(key, held):
         return
     if _is_canonical(key, sent):
-        c_accept(key, held, sent, owner)
-        c_accept(key, held, sent, None)
+        fast_accept(key, held, sent, owner)
+        fast_accept(key, held, sent, None)
     known = records.decode(key, held).context.vector if held else {}
     if counter > max(seen.get(actor, 0), known.get(actor, 0)):  # No dot is issued twice.
-        c_put(write, held, Dot(actor, counter), owner)
+        fast_write(write, held, Dot(actor, counter), owner)
 
 
 def _is_canonical(key, data):
-    """Return whether the bytes are the encoding of a record that meets its invariants."""
+    """Return whether the bytes are the encoding of a record that a node can have created."""
     try:
         state = records.decode(key, data)
         check_invariants(state)
-    except (DamagedRecord, AssertionError):
+        for each in state.versions:
+            touched_at(each)
+            if crdt := each.type_tag and TYPES.get(each.type_tag):
+                assert crdt.encode(crdt.decode(each.value)) == each.value
+    except (DamagedRecord, AssertionError, ValueError, IndexError, struct.error):
         return False
-    return records.encode(key, state) == data
+    return records.encode(key, state) == data and all(each.dot.counter for each in state.versions)
 
 
 def check(data):

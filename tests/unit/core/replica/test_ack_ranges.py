@@ -21,7 +21,6 @@ from kvnode.core.versions.record import Encoded, encode
 from kvnode.core.versions.touch_note import TouchNote, with_note
 from kvnode.core.writes.increment import Increment
 from kvproto.policy.counter_writers import first_writer_id
-from tests.support.core.c_writes import needs_c
 from tests.support.core.cluster import Cluster
 from tests.unit.core.builders import (
     NOW,
@@ -33,8 +32,6 @@ from tests.unit.core.builders import (
     version,
     write_id,
 )
-
-pytestmark = needs_c
 
 KEYS = [encode_key("default", b"%d" % number) for number in range(4)]
 

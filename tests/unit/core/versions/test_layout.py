@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from kvnode.core.versions.layout import VOTE, VOTE_HEAD, metadata_end, pairs_of
+from kvnode.core.versions.layout import VOTE, VOTE_HEAD, metadata_end
 from kvnode.core.versions.record import encode
 from tests.unit.core.builders import KEY, context, record, version
-
-
-def test_a_context_of_any_length_can_be_read() -> None:
-    assert [pairs_of(count).size for count in (0, 1, 8, 9, 300)] == [0, 16, 128, 144, 4800]
 
 
 def test_metadata_ends_before_the_votes() -> None:

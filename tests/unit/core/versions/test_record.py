@@ -20,10 +20,8 @@ from kvnode.core.versions.record import (
     make_version,
     metadata_of,
     vector_of,
-    verified_digest,
     verify,
     visible_value,
-    visible_value_py,
 )
 from kvnode.core.versions.record_size import fits
 from tests.unit.core.builders import KEY, context, dot, record, stamp, tombstone, version
@@ -165,12 +163,7 @@ def test_no_records_metadata_is_a_prefix_of_anothers() -> None:
 def test_single_version_is_read_the_same_as_by_decode(state: Record) -> None:
     data, (held,) = encode(KEY, state), state.versions
     shown = (held.value, held.timestamp, held.expires_ms, held.is_tombstone)
-    assert (
-        visible_value(KEY, data)
-        == visible_value_py(KEY, data)
-        == (*shown, vector_of(data), digest_of(data))
-    )
-    assert verified_digest(KEY, data) in (None, digest_of(data))
+    assert visible_value(KEY, data) == (*shown, vector_of(data), digest_of(data))
     assert vector_of(data) == encode_pairs(state.context)
 
 

@@ -16,11 +16,9 @@ from kvnode.core.versions.types.counter import COUNTER, CounterBase, CounterStat
 from kvnode.core.versions.types.header import Header
 from kvnode.core.writes.crdt import with_state
 from kvnode.core.writes.operation import Site
-from tests.support.core.c_writes import c_accept, c_increment, needs_c
+from tests.support.core.fast_writes import fast_accept, fast_write
 from tests.support.core.increments import WRITER, increment
 from tests.unit.core.builders import KEY, WALL_MS
-
-pytestmark = needs_c
 
 FIELD = encode_key("default", b"hash", MEMBER_MARK + b"hf")
 EXPIRIES = (0, 0, 0, WALL_MS, WALL_MS + 1)
@@ -60,10 +58,10 @@ def test_coordinator_and_replica_store_what_the_general_path_would(key):
         held = stored(key, changed(common, chance, chance.randrange(2)), 1)
         held = held if chance.randrange(10) else None
         write = increment(chance.randrange(1, 4), 5, expires_ms=chance.choice(EXPIRIES))
-        applied = c_increment(write._replace(key=key), held, Dot(2, 1), 1, WALL_MS)
+        applied = fast_write(write._replace(key=key), held, Dot(2, 1), 1, WALL_MS)
         is_fast["coordinator", bool(applied)] += 1
-        assert not applied or c_accept(key, held, applied, 2)
+        assert not applied or fast_accept(key, held, applied, 2)
         # The sender's context covers the held version, whether or not its state includes that.
         sent = stored(key, changed(common, chance, chance.randrange(3)), 2)
-        is_fast["replica", bool(c_accept(key, held, sent, 2))] += 1
+        is_fast["replica", bool(fast_accept(key, held, sent, 2))] += 1
     assert len(is_fast) == 4 and min(is_fast.values()) > 50

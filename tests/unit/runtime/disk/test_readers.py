@@ -12,7 +12,6 @@ from kvnode.core.base.batch import Family
 from kvnode.core.constants import COLD_READERS
 from kvnode.runtime.clock import LoopClock
 from kvnode.runtime.disk.readers import DiskReaders
-from kvnode.storage.port import OnRead
 from tests.support.fakes.faulty_engine import FaultyEngine
 
 
@@ -25,7 +24,7 @@ class SlowEngine(FaultyEngine):
         self.asked: list[list[bytes]] = []
         self.error: Exception | None = None
 
-    def warm(self, family: Family, keys: Sequence[bytes], on_read: OnRead | None = None) -> None:
+    def warm(self, family: Family, keys: Sequence[bytes]) -> None:
         self.asked.append(list(keys))
         assert self.may_read.wait(10)
         if self.error is not None:
