@@ -56,7 +56,7 @@ class DotIssuer:
     def next(self, partition: Partition) -> Dot:
         """Return the id (dot) that the partition's next write will get, without consuming it."""
         actor, counter = self._last.get(partition, self._start)
-        return Dot(actor, counter + 1)
+        return tuple.__new__(Dot, (actor, counter + 1))  # The constructor takes twice as long.
 
     def spend(self, partition: Partition, dot: Dot) -> None:
         """Mark a version id (dot) as consumed, because its write is stored.

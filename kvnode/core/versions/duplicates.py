@@ -30,7 +30,9 @@ holds. See docs/internals/write-path.md and docs/decisions/0011-puts-of-one-clie
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import struct
+from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache
 from typing import NamedTuple
 
 from kvnode.core.versions.dvvset import Context, Record, Version, covers, find_write, join
@@ -48,6 +50,8 @@ CLIENT_BYTES = 8
 """The number of bytes at the start of a write id that identify the client."""
 _ID = 16
 _TAG = 2
+_TAG_BYTE = bytes((_TAG,))
+_new = tuple.__new__  # Builds a named tuple in half the time that its constructor takes.
 _HEAD_BYTES = 2
 _AND_ITSELF = b"\0"
 """Appending this byte to a write id gives the lowest byte string that sorts after the id."""
@@ -84,18 +88,24 @@ def encode_replaced(
         replaced: The writes that the new version replaces, newest first.
         older: The `extension` fields of the replaced versions, whose entries are inherited.
     """
-    plain: dict[bytes, bytes] = {}
-    explicit: dict[bytes, None] = {}
+    plain: list[bytes] = []
+    explicit: list[bytes] = []
     for write_id, is_explicit in replaced:
-        _note(plain, explicit, write_id, is_explicit=is_explicit)
-    for listed in map(decode_replaced, older):
-        for write_id in listed.plain:
-            _note(plain, explicit, write_id, is_explicit=False)
-        explicit.update(dict.fromkeys(listed.explicit))
-    if not new.is_explicit:
-        # The new write's own id already implies that its client's earlier plain puts are replaced.
-        plain.pop(new.write_id[:CLIENT_BYTES], None)
-    return _pack(list(plain.values())[:CLIENTS_MAX], list(explicit)[:EXPLICIT_MAX])
+        (explicit if is_explicit else plain).append(write_id)
+    for extension in filter(None, older):
+        listed = decode_replaced(extension)
+        plain += listed.plain
+        explicit += listed.explicit
+    # The new write's own id already implies that its client's earlier plain puts are replaced.
+    own = None if new.is_explicit else new.write_id[:CLIENT_BYTES]
+    last: dict[bytes, bytes] = {}
+    for write_id in plain:
+        if (client := write_id[:CLIENT_BYTES]) != own and write_id >= last.get(client, b""):
+            last[client] = write_id
+    if not last and not explicit:
+        return b""
+    plain, explicit = [*last.values()][:CLIENTS_MAX], [*dict.fromkeys(explicit)][:EXPLICIT_MAX]
+    return b"".join((bytes((_TAG, len(plain))), *plain, *explicit))
 
 
 def decode_replaced(extension: bytes) -> ReplacedWrites:
@@ -103,11 +113,12 @@ def decode_replaced(extension: bytes) -> ReplacedWrites:
 
     If the field has an unknown format, the result is empty.
     """
-    extension = without_paxos_note(without_note(extension))
-    if extension[:1] != bytes((_TAG,)) or len(extension) % _ID != _HEAD_BYTES:
+    if extension[:1] != _TAG_BYTE:
+        extension = without_paxos_note(without_note(extension))
+    if extension[:1] != _TAG_BYTE or len(extension) % _ID != _HEAD_BYTES:
         return _NOTHING
-    ids = [extension[at : at + _ID] for at in range(_HEAD_BYTES, len(extension), _ID)]
-    return ReplacedWrites(tuple(ids[: extension[1]]), tuple(ids[extension[1] :]))
+    ids, count = _split_ids(len(extension) // _ID)(extension), extension[1]
+    return _new(ReplacedWrites, (ids[:count], ids[count:]))
 
 
 def is_replaced_by(write: WriteIdentity, held: WriteIdentity, extension: bytes) -> bool:
@@ -148,7 +159,7 @@ def latest_of(record: Record, write: WriteIdentity) -> int:
 
 def identity_of(version: Version) -> WriteIdentity:
     """Return a version's write id, and whether its write had an explicit causal context."""
-    return WriteIdentity(version.write_id, version.is_explicit)
+    return _new(WriteIdentity, (version.write_id, version.is_explicit))
 
 
 def drop_duplicates(merged: Record, *sources: Record) -> Record:
@@ -218,17 +229,6 @@ def _is_earlier(write: WriteIdentity, end: bytes) -> bool:
     return write.write_id[:CLIENT_BYTES] == end[:CLIENT_BYTES] and write.write_id < end
 
 
-def _note(
-    plain: dict[bytes, bytes], explicit: dict[bytes, None], write_id: bytes, *, is_explicit: bool
-) -> None:
-    if is_explicit:
-        explicit[write_id] = None
-        return
-    client = write_id[:CLIENT_BYTES]
-    plain[client] = max(write_id, plain.get(client, b""))
-
-
-def _pack(plain: list[bytes], explicit: list[bytes]) -> bytes:
-    if not plain and not explicit:
-        return b""
-    return bytes((_TAG, len(plain))) + b"".join((*plain, *explicit))
+@lru_cache(maxsize=32)
+def _split_ids(count: int) -> Callable[[bytes], tuple[bytes, ...]]:
+    return struct.Struct(f"{_HEAD_BYTES}x" + f"{_ID}s" * count).unpack

@@ -34,6 +34,8 @@ from typing import NamedTuple
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX
 from kvnode.core.versions.hlc import Timestamp
 
+_new = tuple.__new__  # Builds a named tuple in half the time that its constructor takes.
+
 
 class Dot(NamedTuple):
     """The unique id of one version.
@@ -239,8 +241,11 @@ def with_event(context: Context, dot: Dot, *, holds_all: bool) -> Context:
     used only if the coordinator's record has seen all those writes (`holds_all`). Otherwise the new
     write is listed individually.
     """
-    own = Context({dot.actor: dot.counter}) if holds_all else Context({}, frozenset((dot,)))
-    return join(context, own)
+    actor, counter = dot
+    vector, dots = context
+    if holds_all and not dots and vector.get(actor, 0) < counter:  # The usual case of `join`.
+        return _new(Context, ({**vector, actor: counter}, dots))
+    return join(context, Context({actor: counter}) if holds_all else Context({}, frozenset((dot,))))
 
 
 def assemble(context: Context, kept: dict[Dot, Version], votes: tuple[Vote, ...]) -> Record:

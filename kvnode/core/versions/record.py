@@ -67,7 +67,11 @@ _SINGLE_VERSION_AT = {
     for entries in range(CONTEXT_ENTRIES_MAX + 1)
 }
 """For the first bytes of each single-version record, the offset of the version's metadata."""
-_pairs = PAIR.iter_unpack
+# These are looked up once, because an attribute of a struct is slow.
+_pairs, _pack_pair, _unpack_last = PAIR.iter_unpack, PAIR.pack, LAST.unpack_from
+_HEAD_BYTES, _META_BYTES, _LAST_BYTES, _VOTE_BYTES = HEAD.size, META.size, LAST.size, VOTE.size
+_VECTOR = slice(HEAD.size, -META.size)
+"""The version vector within the metadata of a single-version record."""
 _NO_SINGLE_DOTS: frozenset[Dot] = frozenset()
 _LENGTHS = struct.Struct("<IxxHQ")
 _LENGTHS_AT = 48  # The byte offset of the value's length within a version's metadata (META).
@@ -189,7 +193,7 @@ def visible_value(key: StorageKey, data: bytes) -> VisibleValue | None:
     (_, _, stamp, _, expires_ms, _, flags, tag, extra, _, _, _), metadata, _, payload = parsed
     if tag:
         return None
-    value, vector = data[payload + extra :], metadata[HEAD.size : -META.size]
+    value, vector = data[payload + extra :], metadata[_VECTOR]
     digest = _digest(metadata, _DIGEST_SEED) & MASK
     return _new(VisibleValue, (value, stamp, expires_ms, flags & TOMBSTONE != 0, vector, digest))
 
@@ -213,7 +217,7 @@ def decode_single(key: StorageKey, data: bytes, *, is_verified: bool = False) ->
     if (parsed := _parse_single(key, data, is_verified)) is None:
         return None
     fields, metadata, votes, payload = parsed
-    context = _new(Context, (dict(_pairs(metadata[HEAD.size : -META.size])), _NO_SINGLE_DOTS))
+    context = _new(Context, (dict(_pairs(metadata[_VECTOR])), _NO_SINGLE_DOTS))
     return _new(Single, (_decode_version(fields, data, payload), context, votes, metadata, data))
 
 
@@ -229,7 +233,7 @@ def with_votes(key: StorageKey, single: Single, votes: bytes) -> Single | None:
     version, context, held, metadata, _ = single
     if (votes := _union(held, votes)) == held:
         return single
-    if len(votes) > VOTES_MAX * VOTE.size:
+    if len(votes) > VOTES_MAX * _VOTE_BYTES:
         return None
     encoded = _assemble(key, metadata, votes, (version,))
     return _new(Single, (version, context, votes, metadata, encoded))
@@ -326,8 +330,8 @@ def encode_pairs(context: Context) -> bytes:
     """
     vector, dots = context
     assert len(vector) + len(dots) <= CONTEXT_ENTRIES_MAX
-    pairs = b"".join(starmap(PAIR.pack, sorted(vector.items())))
-    return pairs + b"".join(starmap(PAIR.pack, sorted(dots))) if dots else pairs
+    pairs = b"".join(starmap(_pack_pair, sorted(vector.items())))
+    return pairs + b"".join(starmap(_pack_pair, sorted(dots))) if dots else pairs
 
 
 def decode_pairs(data: bytes, start: int, entries: int, dots: int) -> Context:
@@ -347,18 +351,18 @@ def _parse_single(
 
     The result has the fields of LAST, the metadata, the encoded votes and the payload's offset.
     """
-    at = _SINGLE_VERSION_AT.get(data[: HEAD.size])
-    if at is None or len(data) < (start := at + LAST.size):
+    at = _SINGLE_VERSION_AT.get(data[:_HEAD_BYTES])
+    if at is None or len(data) < (start := at + _LAST_BYTES):
         return None
-    fields = LAST.unpack_from(data, at)
+    fields = _unpack_last(data, at)
     _, _, _, _, _, length, _, _, extra, checksum, head_checksum, vote_count = fields
-    payload = start + VOTE.size * vote_count
-    metadata, votes = data[: at + META.size], data[start:payload]
+    payload = start + _VOTE_BYTES * vote_count
+    metadata, votes = data[: at + _META_BYTES], data[start:payload]
     if is_verified or (
         vote_count <= VOTES_MAX
         and len(data) == payload + extra + length
         and _hash(key, metadata, votes) == head_checksum
-        and _hash(key, data[at : at + CHECKSUMMED.size], memoryview(data)[payload:]) == checksum
+        and _hash(key, metadata[at:-8], memoryview(data)[payload:]) == checksum
     ):
         return fields, metadata, votes, payload
     return None
@@ -450,22 +454,12 @@ def _encode_metadata(context: Context, count: int, versions: bytes) -> bytes:
 
 def _encode_meta(version: Version) -> bytes:
     (
-        (actor, counter), stamp, write_id, expires_ms, is_tombstone, is_explicit, tag, compression,
+        (actor, counter), stamp, write_id, expires, is_tombstone, is_explicit, tag, compression,
         extension, checksum, value,
     ) = version  # fmt: skip
     flags = is_tombstone * TOMBSTONE | is_explicit * EXPLICIT | compression << COMPRESSION_SHIFT
-    return META.pack(
-        actor,
-        counter,
-        stamp,
-        write_id,
-        expires_ms,
-        len(value),
-        flags,
-        tag,
-        len(extension),
-        checksum,
-    )
+    length, extra = len(value), len(extension)
+    return META.pack(actor, counter, stamp, write_id, expires, length, flags, tag, extra, checksum)
 
 
 def _encode_votes(record: Record) -> bytes:
@@ -483,7 +477,8 @@ def _assemble(
     key: StorageKey, metadata: bytes, votes: bytes, versions: Sequence[Version]
 ) -> Encoded:
     """Join the parts of a record, and add the head checksum."""
-    parts = [metadata, VOTE_HEAD.pack(_hash(key, metadata, votes), len(votes) // VOTE.size), votes]
+    tail = VOTE_HEAD.pack(_hash(key, metadata, votes), len(votes) // _VOTE_BYTES)
+    parts = [metadata, tail, votes]
     for version in versions:
         parts += version.extension, version.value
     return b"".join(parts)  # type: ignore[return-value]

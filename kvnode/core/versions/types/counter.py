@@ -64,6 +64,7 @@ _PUT = struct.Struct("<Q16sQQI")
 _FOLD = struct.Struct("<Q16sI")
 _TOTAL = struct.Struct("<QQq")
 _total_of: Callable[[WriterTotal], Amount] = attrgetter("total")
+_new = tuple.__new__  # Builds a named tuple in half the time that its constructor takes.
 _DECODED_MAX = 16
 """How many decoded states are cached. One write needs the same two states several times."""
 CLOSED_ID = b"\xff" * 16
@@ -273,8 +274,8 @@ class CounterState(NamedTuple):
             )
         if known is not None and known.number >= total.number:
             return self
-        totals = WriterTotals({**totals.of, writer: total}, totals.horizon, totals.folded)
-        return CounterState(base, totals, self.header)
+        totals = _new(WriterTotals, ({**totals.of, writer: total}, totals.horizon, totals.folded))
+        return _new(CounterState, (base, totals, self.header))
 
     def _takes(self, start: bytes, total: Amount) -> bool:
         """Return whether a total can be added, given the last put. An int needs an integer."""
@@ -314,7 +315,8 @@ def merge(left: CounterState, right: CounterState) -> CounterState:
     header = left.header or right.header
     if left.header is not None and right.header is not None:
         header = headers.merge(left.header, right.header)
-    return CounterState(_newer(left.base, right.base), _join(left.totals, right.totals), header)
+    base = _newer(left.base, right.base)
+    return _new(CounterState, (base, _join(left.totals, right.totals), header))
 
 
 def encode(state: CounterState) -> bytes:
@@ -352,7 +354,7 @@ def decode(data: bytes) -> CounterState:
             cut, at = unpack(data, at)
         base = CounterBase(stamp, write_id, value, expires_ms, cut, has & _SURE != 0, touched)
     totals, at = unpack(data, at)
-    return CounterState(base, totals, headers.decode(data, at) if at < len(data) else None)
+    return _new(CounterState, (base, totals, headers.decode(data, at) if at < len(data) else None))
 
 
 def _newer(left: CounterBase | None, right: CounterBase | None) -> CounterBase | None:
@@ -392,7 +394,7 @@ def _join(left: WriterTotals, right: WriterTotals) -> WriterTotals:
     for writer, total in right.of.items():
         if writer >= left.horizon and total > of.get(writer, _NONE):
             of[writer] = total
-    return left._replace(of=of)
+    return _new(WriterTotals, (of, left.horizon, left.folded))
 
 
 def _meet(left: WriterTotals, right: WriterTotals) -> WriterTotals:
@@ -424,8 +426,10 @@ def _unpack(data: bytes, at: int) -> tuple[WriterTotals, int]:
     horizon, folded, count = _FOLD.unpack_from(data, at)
     at += _FOLD.size
     end = at + count * _TOTAL.size
-    of = {entry[0]: WriterTotal(*entry[1:]) for entry in _TOTAL.iter_unpack(data[at:end])}
-    return WriterTotals(of, horizon, int.from_bytes(folded, "little", signed=True)), end
+    of = {}
+    for writer, number, total in _TOTAL.iter_unpack(data[at:end]):
+        of[writer] = _new(WriterTotal, (number, total))
+    return _new(WriterTotals, (of, horizon, int.from_bytes(folded, "little", signed=True))), end
 
 
 def _has_fractions(totals: WriterTotals | None) -> bool:

@@ -21,6 +21,7 @@ TYPES: Mapping[int, ValueType] = {
     COUNTER.tag: COUNTER,
     SKETCH.tag: SKETCH,
 }
+_CRDTS = {tag: each for tag, each in TYPES.items() if isinstance(each, Crdt)}
 CLEANUP_RULES: Mapping[int, CleanupRule] = {
     COUNTER.tag: CounterCleanup(),
     SKETCH.tag: SketchCleanup(),
@@ -48,8 +49,8 @@ def is_convergent(version: Version) -> bool:
 
 def includes(version: Version, other: Version) -> bool:
     """Return whether a CRDT's version has all of the state of another of its type, and more."""
-    crdt = TYPES.get(version.type_tag)
-    if not isinstance(crdt, Crdt) or version.value == other.value:
+    crdt = _CRDTS.get(version.type_tag)
+    if crdt is None or version.value == other.value:
         return False
     return crdt.dominates(crdt.decode(version.value), crdt.decode(other.value))
 

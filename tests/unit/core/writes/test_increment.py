@@ -177,7 +177,7 @@ def test_the_restart_of_a_field_resets_a_counter_that_its_coordinator_has_missed
     key = encode_key("default", b"hash") + MEMBER_MARK + b"hfield"
     restart = put(is_delete=True, ms=5, key=key, write_id=restart_id(7))
     operation, missed = restart.operation, CounterState().add(WRITER, WriterTotal(1, 40))
-    assert operation.apply_encoded(restart, None, Dot(1, 1), 1) is None
+    assert operation.successor(restart, None, Dot(1, 1), 0) is None
     assert operation.should_read(restart, EMPTY, WALL_MS)
     assert not operation.should_read(restart._replace(key=KEY), EMPTY, WALL_MS)
     owner = CounterReplica()
