@@ -148,18 +148,19 @@ def compare_checkouts(arguments: argparse.Namespace) -> int:
 
 
 def compare_rates(arguments: argparse.Namespace) -> int:
-    """Measure the rates of the basic calls in two checkouts alternately."""
+    """Measure the rates of the basic calls in this checkout and a baseline alternately."""
     where = _machine(arguments.dir)
     rows = rates.measure(
-        (arguments.old, arguments.new),
+        (arguments.baseline, machine.ROOT),
         arguments.only,
         rounds=arguments.rounds,
         seconds=arguments.seconds,
         parent=arguments.dir,
         report=_print_line,
     )
-    print(rates.table(rows))
-    made = {"machine": where, "settings": _kept(arguments), "rows": [row._asdict() for row in rows]}
+    baseline = compare.commit_of(arguments.baseline)
+    made = rates.document(machine=where, settings=_kept(arguments), baseline=baseline, rows=rows)
+    print(report.aligned(rates.table(made)))
     _keep(arguments.json, made)
     return 0
 

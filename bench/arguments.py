@@ -60,8 +60,7 @@ def _add_compare(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_rates(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("old", type=Path, metavar="OLD", help="the baseline checkout")
-    parser.add_argument("new", type=Path, metavar="NEW", help="the changed checkout")
+    parser.add_argument("baseline", type=Path, metavar="OLD", help="the checkout to compare with")
     parser.add_argument(
         "--only", type=_several(_word(CASES)), default=[*CASES], metavar=",".join(CASES)
     )
@@ -521,7 +520,7 @@ def _add_folder(parser: argparse.ArgumentParser) -> None:
 _COMMANDS: Mapping[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] = {
     "run": ("measure throughput and latency of one or more stores", _add_run),
     "compare": ("compare the performance of two checkouts", _add_compare),
-    "rates": ("compare the rates of the basic calls in two checkouts", _add_rates),
+    "rates": ("compare the rates of the basic calls with another checkout's", _add_rates),
     "failover": ("kill a node of each store under load", _add_failover),
     "scale": ("measure reads with more keys, and after a restart", _add_scale),
     "scale-out": ("compare one large cluster with separate small ones", _add_scale_out),

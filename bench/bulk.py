@@ -95,8 +95,7 @@ def _run(case: str, checkout: Path, source: Path, directory: Path, plan: Plan) -
     cluster, kvnode = LocalCluster.open(directory), partial(_kvnode, checkout, directory)
     seeds = ",".join(cluster.addresses)
     try:
-        with ThreadPoolExecutor(_NODES) as pool:  # Before 0.6.0, `start` takes one node.
-            list(pool.map(partial(kvnode, "start"), cluster.nodes))
+        kvnode("start", *cluster.nodes)
         with kvclient.Client(seeds, timeout=30) as db:
             for number in range(plan.siblings):
                 context = db.put(f"siblings:{number}", b"").context

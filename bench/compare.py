@@ -39,6 +39,7 @@ with started(Wanted(parent=pathlib.Path(sys.argv[1]) if sys.argv[1] else None)) 
     print(json.dumps([target.where, dict(target.pids)]), flush=True)
     sys.stdin.readline()
 """
+_COMMIT = "from kvnode.bench import machine; print(machine.describe()['commit'])"
 _MEGABYTE = 1_000_000
 _MEGABYTES_PER_S = 10.0
 _GETS_PER_S = 500.0
@@ -170,6 +171,12 @@ def running(checkout: Path, *arguments: str) -> Iterator[subprocess.Popen[str]]:
         stdin=subprocess.PIPE, stdout=subprocess.PIPE,
     ) as process:  # fmt: skip
         yield process
+
+
+def commit_of(checkout: Path) -> str:
+    """Return the commit of a checkout, as result files name it."""
+    with running(checkout, "-c", _COMMIT) as process:
+        return process.communicate()[0].strip() or "unknown"
 
 
 @contextmanager

@@ -22,6 +22,7 @@ from bench import (
     data_types,
     idle,
     isolation,
+    rates,
     regions,
     report,
     resp,
@@ -333,6 +334,15 @@ def _web_calls(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     return [*lines, *_markdown_tables(web_calls.tables(document))], []
 
 
+def _rates(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    about = (
+        f"The baseline is commit `{document['baseline']}`. A ratio below 1 is slower.\n"
+        "The [guide](../README.md#comparing-two-versions-of-kvnode) describes the calls.\n"
+    )
+    lines = [_heading("The basic calls beside the last release"), about]
+    return [*lines, *_markdown_tables([rates.table(document)])], []
+
+
 def _shop(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     about = (
         "Each caller repeats a request that renews a session, reads the cart, adds an item and "
@@ -486,6 +496,7 @@ _SECTIONS = {
     "resp": _redis_protocol,
     "isolation": _isolation,
     "web-calls": _web_calls,
+    "rates": _rates,
     "shop": _shop,
     "feed": _feed,
     "cache": _hit_rates,

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import json
 import subprocess
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from bench import compare, rate_caller
 from bench.driver import in_turn
-from bench.report import aligned
 from bench.target import BenchError
 
 
@@ -28,6 +27,7 @@ class Style(NamedTuple):
     processes: int = 1
 
 
+FORMAT = 2
 STYLES = {
     "1": Style("one caller", "single"),
     "8": Style("8 blocking processes", "blocking", 8),
@@ -99,11 +99,23 @@ def measure(
     return [compare.summarized(case, pairs) for case, pairs in taken.items()]
 
 
-def table(rows: Sequence[compare.Row]) -> str:
-    """Format the results as a text table."""
-    lines = [("call", "callers", "old keys/s", "new keys/s", "new/old", "quartiles")]
-    for name, old, new, ratio, (low, high) in rows:
+def document(
+    *,
+    machine: Mapping[str, Any],
+    settings: Mapping[str, Any],
+    baseline: str,
+    rows: Sequence[compare.Row],
+) -> dict[str, Any]:
+    """Return the JSON document with all results. `baseline` is the old checkout's commit."""
+    head = {"format": FORMAT, "kind": "rates", "machine": machine, "settings": settings}
+    return {**head, "baseline": baseline, "rows": [row._asdict() for row in rows]}
+
+
+def table(kept: Mapping[str, Any]) -> list[list[str]]:
+    """Return the table for a result document, starting with its header row."""
+    lines = [["call", "callers", "baseline keys/s", "keys/s", "ratio", "quartiles"]]
+    for name, old, new, ratio, (low, high) in (compare.Row(**row) for row in kept["rows"]):
         call, style = name.split("-")
         cells = f"{old:,.0f}", f"{new:,.0f}", f"{ratio:.2f}", f"{low:.2f}-{high:.2f}"
-        lines.append((call, STYLES[style].about, *cells))
-    return aligned(lines)
+        lines.append([call, STYLES[style].about, *cells])
+    return lines

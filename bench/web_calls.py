@@ -43,7 +43,6 @@ _LOADS = ("load values", "load hashes", "load scores")
 _LOADERS = 50
 _CALLS_MIN = 10
 _CALLS_PER_CALLER_MIN = 2
-_COMMIT = "from kvnode.bench import machine; print(machine.describe()['commit'])"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,11 +82,6 @@ def _side(checkout: Path, parent: Path | None) -> Iterator[_Side]:
         yield _Side(target.pids, run)
 
 
-def _commit(checkout: Path) -> str:
-    with compare.running(checkout, "-c", _COMMIT) as process:
-        return process.communicate()[0].strip() or "unknown"
-
-
 def _keys(distinct: int, count: int) -> list[str]:
     return [f"key{number % distinct}-of-{distinct}" for number in range(count)]
 
@@ -107,7 +101,7 @@ def measure(plan: Plan, baseline: Path | None, report: Callable[[str], None]) ->
         BenchError: A node did not start, or a call failed.
     """
     checkouts = {"own": ROOT} | ({"baseline": baseline} if baseline else {})
-    commit = baseline and _commit(baseline)
+    commit = baseline and compare.commit_of(baseline)
     cases = [*itertools.product(plan.callers, plan.keys, _with_required(plan.calls))]
     rows: dict[tuple[int, int, str], dict[str, Any]] = {
         case: dict(zip(("callers", "keys", "call"), case, strict=True))

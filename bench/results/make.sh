@@ -6,8 +6,8 @@
 #     make.sh STEP...    measure only these steps, and keep the other results on the page
 #     make.sh --smoke    try the steps briefly, and write the page to a temporary directory
 #
-# If BASELINE names another checkout, the step web-calls compares with it. The published results use
-# the last release: git worktree add OLD ba893165 && (cd OLD && python3 dev.py setup)
+# If BASELINE names another checkout, the steps rates and web-calls compare with it. Use the last
+# release: git worktree add OLD 9dce71d9 && (cd OLD && python3 dev.py setup)
 #
 # It needs the development environment and `pip install -e '.[peers,page]'`.
 # Some steps also need root, etcd, Redis, Go, Node.js with npm, strace, or Java with Maven.
@@ -106,6 +106,7 @@ step job-backlogs job-backlogs -- --sizes 20
 step job-recovery job-recovery -- --tasks 5
 step single single --rounds 3 -- --keys 20 --rounds 1
 step web-calls web-calls --baseline "${BASELINE-}" -- --callers 4 --keys 8 --seconds 0.01 --rounds 1
+step rates rates "${BASELINE:-.}" --rounds 9 -- --only put-1,scan-1 --seconds 0.05 --rounds 1
 step shop shop -- --callers 4 --processes 2 --seconds 1 --faults none kill
 step many run "${load[@]}" --workload put-many,get-many --in-flight 1 -- "${short[@]}"
 step failover failover --systems kvnode,etcd --rate 200 --seconds 10 --kill-after 2 --rounds 3 -- --seconds 2 --kill-after 1 --rounds 1

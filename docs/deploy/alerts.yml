@@ -83,9 +83,9 @@ groups:
           summary: "If one node fails, the others will run at {{ $value | humanizePercentage }} of their capacity"
           action: Add a node (`kvnode add`), or reduce the client load.
 
-      # The space that is left for puts. Nodes before 0.5.0 do not export their reserve.
+      # The space that is left for puts.
       - record: instance:kvnode_disk_usable_bytes
-        expr: kvnode_disk_free_bytes - kvnode_disk_reserve_bytes or kvnode_disk_free_bytes
+        expr: kvnode_disk_free_bytes - kvnode_disk_reserve_bytes
 
       - alert: KvnodeDiskFills
         expr: |
@@ -180,12 +180,11 @@ groups:
           action: The node keeps serving and retries the job. Report the traceback after `background_job_failed` in its log.
 
       # The time of the last alarm also shows one from before the first scrape. The comparison with the last day finds one after
-      # which the node was down for long. Nodes before 0.7.0 have only a count that each restart resets.
+      # which the node was down for long.
       - alert: KvnodeAlarm
         expr: |
           time() - max_over_time(kvnode_last_alarm_timestamp_seconds[15m]) < 900
             or kvnode_alarms_total > last_over_time(kvnode_alarms_total[1d] offset 15m)
-            or increase(kvnode_alarms_total[15m]) > 0
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} has logged an alarm, or has crashed"

@@ -118,7 +118,6 @@ PLAYS = {
         alarms("1+0x10 stale _x43 1+0x5", "5+0x10 stale _x43 5+0x5"),
         set(),
     ),
-    "an older node logs an alarm": (alarms("0+0x55 1+0x5", "")[:1], {"KvnodeAlarm"}),
     "a subscriber is too slow both before and after a restart": (
         [
             series("kvnode_redis_slow_subscribers_total", "1+0x60", instance="n1"),
@@ -196,13 +195,6 @@ PLAYS = {
     "a keyspace nears its limit": (limited(95, evicts=False), {"KvnodeKeyspaceFills"}),
     "it is far from its limit": (limited(80, evicts=False), set()),
     "a cache is at its limit": (limited(100, evicts=True), set()),
-    "the disk of an older node is nearly full": (
-        [
-            series("kvnode_disk_free_bytes", "5+0x60", instance="n1"),
-            series("kvnode_store_bytes", "95+0x60", instance="n1"),
-        ],
-        {"KvnodeDiskFills"},
-    ),
 }
 
 

@@ -244,7 +244,8 @@ def with_event(context: Context, dot: Dot, *, holds_all: bool) -> Context:
     actor, counter = dot
     vector, dots = context
     if holds_all and not dots and vector.get(actor, 0) < counter:  # The usual case of `join`.
-        return _new(Context, ({**vector, actor: counter}, dots))
+        vector = {**vector, actor: counter}
+        return _new(Context, (vector, dots))
     return join(context, Context({actor: counter}) if holds_all else Context({}, frozenset((dot,))))
 
 

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from bench import page, starting
+from bench import page, rates, starting
 from bench.__main__ import main
+from kvnode.bench.machine import ROOT
 
 pytestmark = pytest.mark.slow
 
@@ -39,6 +40,17 @@ def test_idle_command_measures_a_real_cluster_and_the_loss_of_a_node(
     assert (run["nodes"], run["lost"], run["failed"]) == (3, 1, 0)
     assert run["operations"] > 0
     assert len(capsys.readouterr().out.splitlines()) == 2
+
+
+@pytest.mark.long
+def test_rates_command_measures_every_case_on_real_clusters(tmp_path: Path) -> None:
+    kept = tmp_path / "rates.json"
+    words = ["--seconds", "0.02", "--rounds", "1", "--dir", str(tmp_path), "--json", str(kept)]
+    assert main(["rates", str(ROOT), *words]) == 0
+    document = json.loads(kept.read_text())
+    assert [row["name"] for row in document["rows"]] == [*rates.CASES]
+    assert all(row["old"] > 0 < row["new"] for row in document["rows"])
+    assert "| incr | 128 in flight |" in page.render([("rates.json", document)])[0]
 
 
 def test_start_command_prints_and_saves_its_results(
