@@ -52,7 +52,7 @@ def decode(file: BinaryIO, encoding: str | None) -> tuple[bool, Iterator[str]]:
     and the iterator raise BadLine.
     """
     # `file` fills this second buffer completely, however few bytes a pipe delivers at a time.
-    data = _KeptOpen(cast("io.RawIOBase", file), _HEAD_BYTES)
+    data = io.BufferedReader(_Borrowed(file), _HEAD_BYTES)
     head = data.peek()
     mark = data.read(next((len(each) for each in _MARKS if head.startswith(each)), 0))
     encoding = _MARKS.get(mark) or encoding or "utf-8"
@@ -92,8 +92,16 @@ def _refusal(line: int, why: str) -> BadLine:
     )
 
 
-class _KeptOpen(io.BufferedReader):
-    """A reader that leaves its file open, because an import reads a file twice."""
+class _Borrowed(io.RawIOBase):
+    """Reads a file without owning it, because an import reads a file twice. The readers around this
+    one can be dropped at any time, and neither close the file nor warn that it is open.
+    """
 
-    def close(self) -> None:
-        pass
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = cast("io.BufferedIOBase", file)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        return self._file.readinto(buffer)
