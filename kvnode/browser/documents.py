@@ -11,12 +11,12 @@ from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
 from kvnode.reports.sibling_outcomes import Contender, Outcome, outcomes
-from kvnode.runtime.admin.web_ui.key_text import printable, unescape
+from kvnode.runtime.admin.web_ui.key_text import unescape
 from kvproto import kv_pb2
 from kvproto.formats.expiry import stored_expiry
 from kvproto.formats.mergeable import awaits_merge
 from kvproto.formats.parts import BadManifest, split
-from kvproto.text.formatting import count
+from kvproto.text.formatting import count, printable
 
 Json = dict[str, Any]
 
@@ -56,7 +56,7 @@ def parse_query(text: str) -> Query:
 def preview(data: bytes) -> str:
     """Return the start of some bytes as one line of text."""
     rest = f"… ({count(len(data), 'byte')})" if len(data) > _PREVIEW_BYTES else ""
-    return printable(data[:_PREVIEW_BYTES], is_cut=bool(rest)) + rest
+    return printable(data, _PREVIEW_BYTES) + rest
 
 
 def stored_preview(stored: bytes) -> str:

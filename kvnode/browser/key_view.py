@@ -23,13 +23,12 @@ from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
 from kvnode.redis.values.stored import decode, length_of, read_range
 from kvnode.reports.sibling_outcomes import Outcome, resolve_of
-from kvnode.runtime.admin.web_ui.key_text import printable
 from kvnode.runtime.clients.codec import encode_sibling
 from kvnode.runtime.clients.requests import Read
 from kvproto import kv_pb2
 from kvproto.formats.expiry import stored_expiry
 from kvproto.formats.timestamps import ms_of_hlc
-from kvproto.text.formatting import plain_rule
+from kvproto.text.formatting import plain_rule, printable
 
 _SHOWN_BYTES = 1 << 16
 
@@ -72,12 +71,12 @@ def _value(session: Session, query: Query, stored: bytes) -> Steps[Json]:
     """Return the start of a value. Of a large value, only the first parts are read."""
     value = stored if query.collection else (yield from decode(session, query.key, stored))
     size = length_of(value)
-    start = yield from read_range(session, query.key, value, 0, min(size, _SHOWN_BYTES))
+    start = yield from read_range(session, query.key, value, 0, min(size, _SHOWN_BYTES + 1))
     return {
         "size": size,
         "parts": 0 if isinstance(value, bytes) else value.count,
-        "text": printable(start, keep="\n\t", is_cut=len(start) < size),
-        "hex": start.hex(),
+        "text": printable(start, _SHOWN_BYTES, keep="\n\t"),
+        "hex": start[:_SHOWN_BYTES].hex(),
     }
 
 

@@ -17,9 +17,9 @@ from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
 from kvnode.redis.values.stored import decode
-from kvnode.runtime.admin.web_ui.key_text import printable
 from kvnode.runtime.clients.requests import Read
 from kvproto.formats.expiry import stored_expiry
+from kvproto.text.formatting import printable
 
 PAGE_COST = 4 << 20
 """A page of a list ends early once this many bytes have been read for its summaries."""
@@ -80,5 +80,5 @@ def _value(session: Session, query: Query, key: bytes, stored: bytes) -> Steps[J
 
 
 def _start(data: bytes, has_more: bool = False) -> Json:
-    is_cut = len(data) > _START_BYTES
-    return {"start": printable(data[:_START_BYTES], is_cut=is_cut), "is_cut": is_cut or has_more}
+    is_cut = has_more or len(data) > _START_BYTES
+    return {"start": printable(data, _START_BYTES), "is_cut": is_cut}

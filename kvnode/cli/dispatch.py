@@ -16,6 +16,7 @@ from kvnode.cli.arguments import Command, option_name, parse
 from kvnode.cli.commands import ALIASES, COMMANDS, GROUPS, HINTS
 from kvnode.cli.errors import WRONG_USAGE, UsageError, nearest
 from kvnode.cli.selection import select_cluster
+from kvproto.text.formatting import listed
 
 _ABOUT = "kvnode: a leaderless, replicated key-value store"
 _READ_ONLY = (
@@ -83,7 +84,7 @@ def _run_command(name: str, words: list[str]) -> int:
         return 0
     if not words or words[0] not in seconds:
         got = f", got {words[0]!r}{nearest(words[0], seconds)}" if words else ""
-        known = f"{', '.join(seconds[:-1])} or {seconds[-1]}"
+        known = listed(seconds, last="or")
         raise UsageError(f"{name} needs a subcommand: {known}{got} (see `kvnode {name} --help`)")
     return _call(COMMANDS[first + words[0]], first + words[0], words[1:])
 

@@ -18,6 +18,7 @@ from typing import IO, TYPE_CHECKING
 
 from kvproto.formats.parts import BadManifest, Manifest, split
 from kvproto.text.formatting import count as count
+from kvproto.text.formatting import printable
 from kvproto.text.formatting import size as size
 
 if TYPE_CHECKING:
@@ -58,17 +59,6 @@ def console(*, stderr: bool = False) -> Console:
     from rich.console import Console  # noqa: PLC0415 (slow import, only needed on a terminal)
 
     return Console(stderr=stderr, markup=False, emoji=False, highlight=False)
-
-
-def printable(data: bytes, *, keep: str = "") -> str:
-    r"""Return `data` as text, escaping every unprintable character that is not in `keep`.
-
-    Invalid UTF-8 bytes appear as \xNN. The result is for display, and cannot be decoded exactly.
-    """
-    text = data.decode("utf-8", "backslashreplace")
-    if text.isprintable():
-        return text
-    return "".join(c if c.isprintable() or c in keep else _escaped(c) for c in text)
 
 
 def brief_value(one: Sibling) -> str:
@@ -216,7 +206,3 @@ def _width(name: str, cells: Sequence[str]) -> int:
     from rich.cells import cell_len  # noqa: PLC0415
 
     return max(map(cell_len, (name, *cells)))
-
-
-def _escaped(character: str) -> str:
-    return character.encode("unicode_escape").decode("ascii")

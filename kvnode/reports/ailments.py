@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from kvnode.core.constants import LOSS_ADVICE
 from kvproto import kv_pb2
-from kvproto.text.formatting import abridged, count, listed
+from kvproto.text.formatting import FEW, count, listed
 
 FULL_DISK, SLOW_DISK, STARVED = "full_disk", "slow_disk", "starved"
 STALLING_DISK, SLOW_LINK, CATCHING_UP = "stalling_disk", "slow_link", "catching_up"
@@ -56,7 +56,7 @@ def losses_in(statuses: Sequence[kv_pb2.Status]) -> dict[str, set[int]]:
 def lost_keys(losses: Mapping[str, Collection[int]]) -> str:
     """Describe the keys that may have been lost, given their partitions by keyspace."""
     places = [f"{count(len(each), 'partition')} of {name}" for name, each in sorted(losses.items())]
-    return f"keys in {abridged(places)}, which disk damage has destroyed on all replicas"
+    return f"keys in {listed(places, FEW)}, which disk damage has destroyed on all replicas"
 
 
 def with_stalling_disk(statuses: Sequence[kv_pb2.Status]) -> set[str]:
@@ -75,7 +75,7 @@ def advice_for_stuck(status: kv_pb2.Status) -> str:
     if not (down and (status.state == "unproven" or is_starting_empty)):
         return ""
     return (
-        f"That may not finish without {abridged(down)}, and reads can fail until it does. Start "
+        f"That may not finish without {listed(down, FEW)}, and reads can fail until it does. Start "
         "the nodes that are down. Only if a node is permanently lost, run `kvnode remove ID "
         "--lost`, or `kvnode recover` if that finds no majority."
     )

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 
 from kvnode.reports import ailments
 from kvproto import kv_pb2
-from kvproto.text.formatting import abridged
+from kvproto.text.formatting import FEW, listed
 
 UNREACHABLE = "its peers cannot reach it"
 REACHES_NOBODY = "it cannot reach any other node"
@@ -53,7 +53,7 @@ def broken_links(statuses: Sequence[kv_pb2.Status]) -> Iterator[str]:
         peers = [peer for peer in status.peers if peer.node not in stalling]
         down = [serving.get(peer.node) for peer in peers if peer.state == "down"]
         if names := [each.node for each in down if each and each.region == status.region]:
-            yield f"{status.node} cannot reach {abridged(names)}"
+            yield f"{status.node} cannot reach {listed(names, FEW)}"
 
 
 def _serving(statuses: Sequence[kv_pb2.Status]) -> dict[str, kv_pb2.Status]:

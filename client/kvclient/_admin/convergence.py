@@ -11,11 +11,12 @@ in flight.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from kvclient._routing.router import Topology
 from kvproto import kv_pb2 as pb
+from kvproto.text.formatting import listed
 
 _SHOWN = 4
 """The number of names that a message lists before it ends with "and 20 more"."""
@@ -103,17 +104,17 @@ class Convergence:
 
     def _parts(self) -> Iterator[str]:
         if self.silent:
-            yield f"no answer from {_abbreviate(self.silent)}"
+            yield f"no answer from {listed(self.silent, _SHOWN)}"
         if self.epochs:
             yield (
                 "nodes have different topology versions (epochs): "
-                f"{_abbreviate(f'{n} has {e}' for n, e in self.epochs.items())}"
+                f"{listed([f'{n} has {e}' for n, e in self.epochs.items()], _SHOWN)}"
             )
         for node, kept in self.hints.items():
             counts = (f"{n:,} for {owner}" for owner, n in kept.items())
-            yield f"{node} has undelivered hints: {_abbreviate(counts)}"
+            yield f"{node} has undelivered hints: {listed(counts, _SHOWN)}"
         if self.differing:
-            yield f"{_count(self.differing, 'differ')}: {_abbreviate(map(str, self.differing))}"
+            yield f"{_count(self.differing, 'differ')}: {listed(map(str, self.differing), _SHOWN)}"
         for node, partitions in self.unproven.items():
             yield f"{node} is still catching up on missed writes in {_count(partitions)}"
         for node, partitions in self.rebuilding.items():
@@ -191,9 +192,3 @@ def _count(partitions: Sequence[object], verb: str = "") -> str:
     noun = "partition" if len(partitions) == 1 else "partitions"
     ending = "s" if verb and len(partitions) == 1 else ""
     return f"{len(partitions):,} {noun} {verb}{ending}".rstrip()
-
-
-def _abbreviate(names: Iterable[str]) -> str:
-    every = list(names)
-    more = len(every) - _SHOWN
-    return ", ".join(every[:_SHOWN]) + (f" and {more:,} more" if more > 0 else "")

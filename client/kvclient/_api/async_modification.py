@@ -15,13 +15,13 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from inspect import iscoroutine
-from random import SystemRandom
 from typing import Any, Generic, TypeAlias, cast
 
 from kvclient._api.async_conditional import AsyncConditional
 from kvclient._api.async_update_queue import AsyncUpdateTurn
 from kvclient._base.background import AsyncModifier, async_result_of, async_sleep
 from kvclient._base.key_names import Name, describe
+from kvclient._base.randomness import RANDOM
 from kvclient._base.ttl import TTL
 from kvclient._calls import conditions, validation
 from kvclient._calls.async_connection_base import LEAST_S
@@ -30,6 +30,7 @@ from kvclient._calls.update_loop import DELETE
 from kvclient._calls.validation import Key
 from kvclient.errors import ConditionFailed, InvalidRequest, Timeout, Uncertain, unrepeatable
 from kvproto.formats.reasons import Reason
+from kvproto.policy.backoff import backoff
 from kvproto.process.real_time import monotonic
 
 _FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 0.005, 0.25
@@ -38,7 +39,6 @@ _RESERVE = 0.25
 """No attempt begins in this last share of the timeout, because it would often end as Uncertain."""
 
 _FINAL = Reason.RECEIPT_LOST, Reason.NOT_RESOLVED_IN_TIME
-_random = SystemRandom()  # It has no state, so forked workers do not back off in step.
 
 _Write: TypeAlias = Callable[[float], Awaitable[int]]
 """A conditional write or its `resolve`, which takes the timeout."""
@@ -148,7 +148,7 @@ class _Modification(Generic[T]):
     async def _attempts(self, turn: AsyncUpdateTurn, last_at: float, until: float) -> bytes | None:
         """Make attempts until one succeeds or `last_at` has passed, and return what it stored."""
         known: _State | None = None
-        backoff_s, conflicts = _FIRST_BACKOFF_S, 0
+        pauses = conflicts = 0
         while monotonic() < last_at:
             old, version = known or await self._read(until)
             new = await self._changed(old)
@@ -165,8 +165,9 @@ class _Modification(Generic[T]):
             if known is None and (failure.value is not None or not failure.version):
                 known = failure.value, failure.version
                 continue
-            await async_sleep(max(0, min(_random.uniform(0, backoff_s), last_at - monotonic())))
-            known, backoff_s = None, min(2 * backoff_s, _LONGEST_BACKOFF_S)
+            pause_s = backoff(RANDOM.uniform, _FIRST_BACKOFF_S, _LONGEST_BACKOFF_S, pauses)
+            await async_sleep(max(0, min(pause_s, last_at - monotonic())))
+            known, pauses = None, pauses + 1
         raise self._timeout(
             f"other writes of the key came first {conflicts:,} times"
             if conflicts

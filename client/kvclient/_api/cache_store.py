@@ -15,7 +15,6 @@ Invariants:
 from __future__ import annotations
 
 import logging
-import random
 import re
 import threading
 import time
@@ -26,6 +25,7 @@ from typing import TypeVar
 
 from kvclient._api.client import Client
 from kvclient._base.forks import ForkAware, notice_fork, survive
+from kvclient._base.randomness import RANDOM
 from kvclient._base.threads import map_concurrently
 from kvclient._calls import conditions, responses, validation
 from kvclient._calls.connection_base import LEAST_S
@@ -47,12 +47,13 @@ from kvclient.errors import (
 )
 from kvclient.results import Latest
 from kvproto.formats.conditional import Action, Condition, ConditionalRequest, Verdict
+from kvproto.policy.backoff import backoff
 from kvproto.process.real_time import monotonic
 
 T = TypeVar("T")
 log = logging.getLogger("kvclient")
 
-_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.005, 0.25
+_PAUSE_S = 0.005, 0.25
 _CONCURRENT_WRITES = 16
 _KEYS_PER_STEP = 1_000
 """The number of keys that `clear` lists before it deletes them."""
@@ -260,7 +261,7 @@ class CacheStore(ForkAware):
         The client retries too, but gives up early when many of its operations fail at once, as they
         do when a node dies.
         """
-        deadline, pause_s = monotonic() + self._timeout_s, _FIRST_PAUSE_S
+        deadline, pauses = monotonic() + self._timeout_s, 0
         uncertain: Uncertain | None = None
         is_missing = False
 
@@ -280,14 +281,15 @@ class CacheStore(ForkAware):
             except (*TRANSIENT, UnknownKeyspace) as error:
                 if isinstance(error, ClusterReplaced):
                     self._discard(db)
+                pause_s = backoff(RANDOM.uniform, *_PAUSE_S, pauses, least=0.5)
                 if left_s() <= pause_s + LEAST_S:
                     raise
                 if isinstance(error, UnknownKeyspace):
                     is_missing = True
                 elif isinstance(error, Uncertain) and not is_missing:
                     uncertain = error
-            time.sleep(random.uniform(pause_s / 2, pause_s))
-            pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+            time.sleep(pause_s)
+            pauses += 1
 
     def _current(self) -> CacheClient:
         notice_fork()

@@ -14,11 +14,11 @@ Invariants:
 from __future__ import annotations
 
 from datetime import timedelta
-from random import SystemRandom
 from typing import Any, cast
 
 from kvclient._api.cache_miss import CacheMiss
 from kvclient._base.background import Compute, result_of, sleep
+from kvclient._base.randomness import RANDOM
 from kvclient._base.ttl import TTL
 from kvclient._calls import conditions, validation
 from kvclient._calls.computations import computing
@@ -27,16 +27,15 @@ from kvclient._calls.formats import BYTES, Format, T
 from kvclient._calls.keyspace_view import KeyspaceView
 from kvclient._calls.validation import Key, Value
 from kvclient.errors import InvalidRequest
+from kvproto.policy.backoff import backoff
 from kvproto.process.real_time import monotonic
 
-_FIRST_POLL_S, _LONGEST_POLL_S = 0.01, 0.25
+_POLL_S = 0.01, 0.25
 """The limits of a waiter's pause, which doubles after each poll."""
 _HOLDERS_MAX = 2
 """How many computations a caller waits for. One that stores nothing causes no stampede, but if
 the next stores nothing either, the callers would otherwise compute one after another.
 """
-
-_random = SystemRandom()
 
 
 class Caching(KeyspaceView[Connection]):
@@ -105,7 +104,7 @@ class Caching(KeyspaceView[Connection]):
         except (InvalidRequest, TypeError) as error:
             message = f"lease must be a positive, finite duration, got {lease!r}"
             raise type(error)(message) from None
-        until, pause_s = monotonic() + conditions.wait_seconds(wait), _FIRST_POLL_S
+        until, polls = monotonic() + conditions.wait_seconds(wait), 0
         name = validation.get(self._name, key, None, collection=self._collection).key
         timeout_s = validation.timeout_seconds(timeout, self._connection.timeout_s)
         miss = CacheMiss(self._connection, self._name, name, self._session, timeout_s, value_format)
@@ -115,8 +114,9 @@ class Caching(KeyspaceView[Connection]):
                 if miss.must_wait(lease_s):
                     if len(miss.holders) > _HOLDERS_MAX or (left_s := until - monotonic()) <= 0:
                         break
-                    sleep(min(left_s, _random.uniform(pause_s / 2, pause_s)))
-                    pause_s = min(2 * pause_s, _LONGEST_POLL_S)
+                    pause_s = backoff(RANDOM.uniform, *_POLL_S, polls, least=0.5)
+                    sleep(min(left_s, pause_s))
+                    polls += 1
                 elif not miss.has_lock:
                     break
             if found is not None:

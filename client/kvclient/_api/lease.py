@@ -34,13 +34,13 @@ from contextlib import suppress
 from contextvars import ContextVar
 from datetime import timedelta
 from functools import partial
-from random import SystemRandom
 from types import TracebackType
 from typing import Self
 
 from kvclient._base import observers
 from kvclient._base.background import Repeater, guard_forks, sleep
 from kvclient._base.key_names import Name, describe
+from kvclient._base.randomness import RANDOM
 from kvclient._calls import call_hook, conditions, validation
 from kvclient._calls.call_hook import CallKind, LeaseCall
 from kvclient._calls.connection import Connection
@@ -61,6 +61,7 @@ from kvclient.errors import (
     WrongType,
 )
 from kvproto.formats.conditional import Action
+from kvproto.policy.backoff import backoff
 from kvproto.process.real_time import since_boot
 
 RENEW_AFTER = 1 / 3
@@ -87,7 +88,6 @@ _last_release: ContextVar[tuple[object, float, float]] = ContextVar("release", d
 _INTERRUPTIONS = asyncio.CancelledError, KeyboardInterrupt, SystemExit
 
 log = logging.getLogger("kvclient")
-_random = SystemRandom()  # It has no state, so forked workers do not back off in step.
 
 
 def _now() -> float:
@@ -274,7 +274,7 @@ class Lease:
             self._renewer = Repeater(step, first_s, outlives_call=not self._is_in_block)
 
     def _wait_for_lock(self) -> None:
-        until, backoff_s = _now() + self._wait_s, _FIRST_BACKOFF_S
+        until, pauses = _now() + self._wait_s, 0
         lock, gap_start, gap_end = _last_release.get()
         if lock == (self._keyspace, self._name) and gap_start <= (now := _now()) < gap_end:
             sleep(gap_end - now)
@@ -306,10 +306,11 @@ class Lease:
                 return
             races, ahead = 0, self._seen.ahead_of(self._waiter)
             if ahead < before.ahead_of(self._waiter):
-                backoff_s = _FIRST_BACKOFF_S
-            pause_s = _random.uniform(0, min(backoff_s * (1 + ahead), _LONGEST_BACKOFF_S))
+                pauses = 0
+            first_s = _FIRST_BACKOFF_S * (1 + ahead)
+            pause_s = backoff(RANDOM.uniform, first_s, _LONGEST_BACKOFF_S, pauses)
             sleep(max(0.0, min(pause_s, until - _now())))
-            backoff_s = min(2 * backoff_s, _LONGEST_BACKOFF_S)
+            pauses += 1
 
     def _join_queue(self) -> bool:
         """Try once to join the queue. Return whether the key's state is known afterwards."""
@@ -498,7 +499,7 @@ class Lease:
                 self._renewer.stop()
             began = _now()
             self._free(was_valid=was_valid)
-            gap_s = min(_random.uniform(*_YIELD_ROUND_TRIPS) * (_now() - began), _LONGEST_BACKOFF_S)
+            gap_s = min(RANDOM.uniform(*_YIELD_ROUND_TRIPS) * (_now() - began), _LONGEST_BACKOFF_S)
             _last_release.set(((self._keyspace, self._name), _now(), _now() + gap_s))
         except LockLost:
             raise

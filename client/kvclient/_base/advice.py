@@ -12,7 +12,7 @@ from dataclasses import is_dataclass
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from kvclient._base.caller import warn_caller
-from kvclient._base.key_names import shown
+from kvclient._base.key_names import describe
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
@@ -69,8 +69,10 @@ def warn_of_pattern(prefix: bytes) -> None:
     """Warn if the prefix or the start of a scan ends like a pattern of Redis."""
     if prefix.endswith(b"*"):
         literal = prefix.rstrip(b"*")
-        advice = f"pass prefix={shown(literal)}" if literal else "leave it out to match every key"
-        warn_caller(f"scans take no patterns, so the * of {shown(prefix)} is literal: {advice}")
+        advice = (
+            f"pass prefix={describe(literal)}" if literal else "leave it out to match every key"
+        )
+        warn_caller(f"scans take no patterns, so the * of {describe(prefix)} is literal: {advice}")
 
 
 def explain_missing(name: str) -> Callable[[FunctionT], FunctionT]:

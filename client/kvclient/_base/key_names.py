@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple, TypeAlias
 
+from kvproto.text.formatting import printable
+
 _SHOWN_BYTES = 60
 
 
@@ -18,13 +20,8 @@ Name: TypeAlias = bytes | Entry
 
 
 def describe(name: Name) -> str:
-    """Return a key and its collection for a message."""
+    """Return a key and its collection, or a value, for a message: quoted and shortened."""
     if isinstance(name, Entry):
-        return f"{shown(name.key)} in collection {shown(name.collection)}"
-    return shown(name)
-
-
-def shown(data: bytes) -> str:
-    """Return a key or value for a message: quoted, escaped and shortened."""
-    text = repr(data[:_SHOWN_BYTES]).removeprefix("b")
-    return text if len(data) <= _SHOWN_BYTES else f"{text}... ({len(data):,} bytes)"
+        return f"{describe(name.key)} in collection {describe(name.collection)}"
+    rest = f"... ({len(name):,} bytes)" if len(name) > _SHOWN_BYTES else ""
+    return f"'{printable(name, _SHOWN_BYTES)}'{rest}"

@@ -16,7 +16,9 @@ import threading
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from random import Random, SystemRandom
+from random import Random
+
+from kvclient._base.randomness import RANDOM
 
 WINDOW_LEAST = 32
 """The number of entries in one listing while no other worker is met."""
@@ -96,7 +98,7 @@ class ClaimCursors:
             found = next((each for each in self._idle if each[0] == name), None)
             if found is not None:
                 self._idle.remove(found)
-        found = found or (name, ClaimCursor(SystemRandom()))
+        found = found or (name, ClaimCursor(RANDOM))
         try:
             yield found[1]
         finally:

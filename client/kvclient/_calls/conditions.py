@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from datetime import timedelta
 
-from kvclient._base.key_names import Name, describe, shown
+from kvclient._base.key_names import Name, describe
 from kvclient._base.ttl import TTL, ExpiresAt, ttl_seconds
 from kvclient._calls import validation
 from kvclient._calls.responses import require_answer
@@ -189,7 +189,7 @@ def number_of(operation: ConditionalOperation) -> int:
     if verdict is Verdict.WON and stored is not None:
         return int(stored)
     # A failure that is answered from its receipt has no value.
-    found = "" if stored is None else f": it is {shown(_unescaped(stored))}"
+    found = "" if stored is None else f": it is {describe(_unescaped(stored))}"
     raise InvalidRequest(
         f"cannot take a number from {describe(operation.key)}, because the key's value is not an "
         f"integer, or has reached the limit of {NUMBER_MAX:,}{found}"

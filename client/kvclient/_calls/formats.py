@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, Generic, NoReturn, TypeAlias, TypeVar, cast
 
 from kvclient._base.caller import warn_caller
+from kvclient._base.key_names import describe
 from kvclient._base.ttl import TTL
 from kvclient._calls.update_loop import DELETE, Change, Merge, require_merge
 from kvclient._calls.validation import (
@@ -152,7 +153,8 @@ class Format(Generic[T]):
         try:
             return self.load(stored)
         except (ValueError, RecursionError) as error:
-            raise _undecodable(f"the value of {key!r} is not {self.name}: {error}", key) from error
+            name = describe(key.encode() if isinstance(key, str) else bytes(key))
+            raise _undecodable(f"the value of {name} is not {self.name}: {error}", key) from error
 
     def decode_found(self, key: Key, stored: bytes | None, default: T | None) -> T | None:
         """Return the result of a get, or `default` if the key is absent."""
@@ -231,7 +233,7 @@ def decode_key(key: bytes) -> str:
     try:
         return key.decode()
     except UnicodeDecodeError as error:
-        raise _undecodable(f"the key {key!r} is not UTF-8 text", key) from error
+        raise _undecodable(f"the key {describe(key)} is not UTF-8 text", key) from error
 
 
 def key_list(keys: Iterable[Key]) -> list[Key]:

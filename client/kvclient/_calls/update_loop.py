@@ -24,10 +24,10 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from random import SystemRandom
 from typing import Any, TypeAlias, TypeVar, cast
 
 from kvclient._base.key_names import Name
+from kvclient._base.randomness import RANDOM
 from kvclient._base.ttl import TTL, ExpiresAt, Lifetime
 from kvclient._calls import large_values, responses, validation
 from kvclient._calls.validation import Key, Value
@@ -48,6 +48,7 @@ from kvproto import kv_pb2 as pb
 from kvproto.formats.expiry import requested_expiry, stored_expiry
 from kvproto.formats.mergeable import is_mergeable
 from kvproto.formats.reasons import Reason
+from kvproto.policy.backoff import backoff
 from kvproto.policy.visible_siblings import facts_of_message, visible_siblings
 
 
@@ -68,7 +69,6 @@ MakeResolvable: TypeAlias = Callable[[Uncertain, Callable[[], Steps[Any]]], None
 _NO_QUORUM = (Unavailable, Timeout, Overloaded, CorruptData)
 """The errors of a read after which a read of fewer replicas, or a write, may still succeed."""
 _BACKOFF_TIMES = 20
-_RANDOM = SystemRandom()  # The application may have seeded the global generator in every worker.
 _FULL = (
     "keep many items in a hash or a set, such as db.as_json().hash(key), which frees the space of "
     "removed ones; a value of kvclient.merges keeps every removal until its key is deleted"
@@ -134,7 +134,7 @@ def backoff_s(elapsed_s: float, left_s: float) -> float:
     """Return a random pause after such a refusal, so that the refused clients do not all merge the
     same siblings. The more clients compete, the longer the attempt has taken.
     """
-    return _RANDOM.uniform(0, min(_BACKOFF_TIMES * elapsed_s, max(0, left_s) / 2))
+    return backoff(RANDOM.uniform, _BACKOFF_TIMES * elapsed_s, max(0, left_s) / 2)
 
 
 def updated(

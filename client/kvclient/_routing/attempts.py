@@ -32,7 +32,6 @@ from kvclient._routing.retry import (
     EFFECT_POSSIBLE,
     Code,
     Refusal,
-    backoff_s,
     comes_too_late,
     error_now,
     is_in_doubt,
@@ -44,6 +43,7 @@ from kvclient.bounds import Bounds
 from kvclient.errors import KVError
 from kvclient.results import Metrics
 from kvproto.formats.replica_answers import PENDING, REFUSED
+from kvproto.policy.backoff import backoff
 
 TOGETHER = 128
 """The maximum number of batched gets whose replica digests are compared as one group. A group must
@@ -188,7 +188,8 @@ class Attempts:
         # Add jitter to the delay that the node requested. Otherwise all the operations that it
         # refused would be retried at the same moment.
         wait_s = at_least_s * self._rng.uniform(1.0, 1.5)
-        return wait_s + backoff_s(attempts, self._rng, self._bounds)
+        first_ms, most_ms = self._bounds.retry_first_ms, self._bounds.retry_most_ms
+        return wait_s + backoff(self._rng.uniform, first_ms, most_ms, attempts - 1) / 1000
 
     def _begin_later(self, operation: Operation, at_least_s: float, now: float) -> None:
         at = now + self.delay_s(operation.attempts, at_least_s)

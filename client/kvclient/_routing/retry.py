@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import IntEnum
-from random import Random
 
 from kvclient import errors
 from kvclient._routing.kinds import COUNTER_TOTAL
@@ -112,12 +111,6 @@ class Refusal:
 
 
 _UNANSWERED = Refusal(Code.TIMEOUT, "timed out waiting for a response")
-
-
-def backoff_s(attempts: int, rng: Random, bounds: Bounds) -> float:
-    """Return the backoff after `attempts` attempts: exponential, with full jitter."""
-    cap = min(bounds.retry_most_ms, bounds.retry_first_ms * 2 ** min(attempts - 1, 16))
-    return rng.uniform(0, cap) / 1000
 
 
 def is_in_doubt(operation: Operation) -> bool:

@@ -14,7 +14,7 @@ from collections.abc import Coroutine, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Protocol
 
-from kvclient._base.key_names import shown
+from kvclient._base.key_names import describe
 from kvclient._routing.command_links import End
 from kvclient._routing.engine import Engine
 from kvclient._routing.operation import ConnectionState
@@ -203,7 +203,7 @@ class CommandAttempts:
             await self._cluster.pause(self._cluster.engine.backoff_s(rounds))
         log.warning(
             "pop_not_confirmed: pop_in_doubt applies to an item of %s in keyspace %s",
-            shown(key),
+            describe(key),
             request.keyspace,
             extra={"keyspace": request.keyspace},
         )

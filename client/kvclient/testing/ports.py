@@ -10,9 +10,9 @@ ports are below the kernel's ephemeral range.
 
 from __future__ import annotations
 
-import random
 import socket
 
+from kvclient._base.randomness import RANDOM
 from kvclient.testing.files import KitError
 
 HTTP_PORT_OFFSET = 1_000
@@ -40,9 +40,8 @@ class Ports:
         self._held.clear()
 
     def _taken(self, count: int) -> tuple[int, ...]:
-        rng = random.SystemRandom()  # unseeded, so that clusters try different ports
         for _ in range(_TRIES):
-            first = rng.randrange(_FIRST, _LAST)
+            first = RANDOM.randrange(_FIRST, _LAST)
             numbers = tuple(range(first, first + count))
             if all(map(self._take, numbers)):
                 return numbers

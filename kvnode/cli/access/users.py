@@ -16,6 +16,7 @@ from kvnode.cli import terminal, unconfirmed
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.errors import CommandError, UsageError
+from kvproto.text.formatting import printable
 
 _ROLES = ("read", "write", "admin")
 
@@ -144,7 +145,8 @@ def _password(name: str) -> str:
 def right_text(right: kvclient.Right) -> str:
     """Return a right in words, such as "read in carts"."""
     where = right.keyspace or ("the whole cluster" if right.role == "admin" else "all keyspaces")
-    return f"{right.role} in {where}{f' below {_text(right.prefix)}' if right.prefix else ''}"
+    below = f" below {printable(_text(right.prefix).encode())}" if right.prefix else ""
+    return f"{right.role} in {where}{below}"
 
 
 def _text(prefix: str | bytes) -> str:

@@ -39,6 +39,7 @@ from kvnode.core.versions.saved import is_saved_header, packed, saved_contents
 from kvproto import kv_pb2
 from kvproto.formats.mergeable import is_mergeable
 from kvproto.formats.parts import MANIFEST_MARK, Card, Manifest, is_part_key
+from kvproto.text.formatting import printable
 
 
 @dataclass
@@ -193,7 +194,7 @@ class _KeyspaceRestorer:
         self.counts.restored += len(repaired)
         if self.options.dry_run:
             for key in sorted(repaired):
-                print(self.name, terminal.printable(key), sep="\t")
+                print(self.name, printable(key), sep="\t")
 
     async def _segments(self) -> AsyncIterator[list[SavedRecord]]:
         for segment in self.space.segments:
@@ -303,7 +304,7 @@ class _KeyspaceRestorer:
         if self.options.dry_run:
             for collection, key, _ in restored:
                 names = (collection, key) if collection else (key,)
-                print(self.name, *map(terminal.printable, names), sep="\t")
+                print(self.name, *map(printable, names), sep="\t")
 
 
 def _is_lock(record: SavedRecord) -> bool:

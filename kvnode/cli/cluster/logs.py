@@ -20,6 +20,7 @@ from pathlib import Path
 from kvnode.cli import terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster.local import LocalCluster
+from kvproto.text.formatting import printable
 
 _TIME = re.compile(rb"\d{4}-\d\d-\d\dT[\d:.]+Z")
 _FOLLOW_S = 0.2
@@ -50,7 +51,7 @@ def _merged(readers: Iterable[LogReader]) -> Iterator[tuple[bytes, bytes]]:
 def _show(lines: Iterable[tuple[bytes, bytes]]) -> None:
     is_terminal = terminal.is_terminal()
     for _, line in lines:
-        print(terminal.printable(line) if is_terminal else line.decode(errors="replace"))
+        print(printable(line) if is_terminal else line.decode(errors="replace"))
     sys.stdout.flush()
 
 

@@ -9,7 +9,7 @@ from kvnode.core.ring.availability import LostQuorums, lost_quorums
 from kvnode.core.ring.topology import Topology
 from kvnode.reports import ailments
 from kvproto import kv_pb2
-from kvproto.text.formatting import abridged, count, listed
+from kvproto.text.formatting import FEW, count, listed
 
 
 def require_quorums(
@@ -47,7 +47,7 @@ def require_quorums(
             return f"every partition keeps its quorums without {listed(stopping)}"
         return "every partition has its quorums"
     total = count(topology.partitions, "partition")
-    where = abridged([f"{each.partitions:,} of {total} of {each.keyspace}" for each in lost])
+    where = listed([f"{each.partitions:,} of {total} of {each.keyspace}" for each in lost], FEW)
     verdict = f"stopping {listed(stopping)} would leave no quorum" if stopping else "no quorum"
     causes = [*_causes(topology, lost, by_id, stopping)]
     if stopping and not causes:
@@ -69,7 +69,7 @@ def _causes(
     affected = frozenset[int]().union(*(each.replicas for each in lost))
     names = [x.id for x in topology.members if x.number in affected and x.id not in stopping]
     if absent := [name for name in names if name not in statuses]:
-        yield f"no response from {abridged(absent)}"
+        yield f"no response from {listed(absent, FEW)}"
     for status in (statuses[name] for name in names if name in statuses):
         down = [peer.node for peer in status.peers if peer.state == "down"]
         if why := status.why or status.why_not_ready:
@@ -79,4 +79,4 @@ def _causes(
         elif status.unproven_partitions:
             yield f"{status.node} is catching up"
         elif cut_off := [name for name in down if name in statuses]:
-            yield f"{status.node} cannot reach {abridged(cut_off)}"
+            yield f"{status.node} cannot reach {listed(cut_off, FEW)}"

@@ -33,7 +33,7 @@ from kvnode.core.ring.types import DEFAULT_REGION
 from kvnode.reports import ailments, reachability, region_links
 from kvnode.runtime.topology_codec import decode_topology
 from kvproto import kv_pb2
-from kvproto.text.formatting import abridged, elapsed, listed
+from kvproto.text.formatting import FEW, elapsed, listed
 
 STARTING_S = 10.0
 """A node that does not respond is shown as "starting" until its process is this many seconds old,
@@ -271,7 +271,7 @@ def notes(nodes: Sequence[Node]) -> list[str]:
 def scrub_note(statuses: Sequence[kv_pb2.Status]) -> str:
     """Return a line with the scrub's progress and its oldest full pass, or "" if it has neither."""
     running = [f"{x.node} at {int(100 * x.scrub.progress)}%" for x in statuses if x.scrub.running]
-    parts = [abridged(running)] if running else []
+    parts = [listed(running, FEW)] if running else []
     if passed := [each for each in statuses if each.scrub.last_pass_ms]:
         ages_s = {x.node: max(0, x.wall_ms - x.scrub.last_pass_ms) / 1_000 for x in passed}
         oldest = max(ages_s, key=ages_s.__getitem__)
@@ -280,7 +280,7 @@ def scrub_note(statuses: Sequence[kv_pb2.Status]) -> str:
             parts[-1] += f", and since then on {terminal.count(len(passed) - 1, 'other node')}"
     never = [x.node for x in statuses if x.HasField("scrub") and not x.scrub.last_pass_ms]
     if parts and never:
-        parts.append(f"no full pass yet on {abridged(never)}")
+        parts.append(f"no full pass yet on {listed(never, FEW)}")
     return f"scrub: {'; '.join(parts)}" if parts else ""
 
 
@@ -336,7 +336,7 @@ def _reclaimable(statuses: Sequence[kv_pb2.Status]) -> list[str]:
     found = [each for each in statuses if each.reclaimable_bytes >= _RECLAIMABLE_LEAST]
     found.sort(key=lambda each: -each.reclaimable_bytes)
     sizes = [f"{terminal.size(each.reclaimable_bytes)} on {each.node}" for each in found]
-    return [f"reclaimable: {abridged(sizes)}; `kvnode compact` frees it now"] if found else []
+    return [f"reclaimable: {listed(sizes, FEW)}; `kvnode compact` frees it now"] if found else []
 
 
 def _refusals(nodes: Sequence[Node]) -> list[str]:
@@ -433,7 +433,7 @@ def show_groups(topology: Topology) -> None:
         terminal.table(["group", "nodes", "partitions"], rows, right="partitions")
         print("\nIn the default keyspace, all of a region's replicas of a key lie in one group.")
         if larger := [each.name for each in topology.keyspaces if each.n > n]:
-            print(f"The further replicas of {abridged(larger)} may lie in another group.")
+            print(f"The further replicas of {listed(larger, FEW)} may lie in another group.")
     elif len(topology.members) >= 2 * n and not topology.is_multi_region:
         print("All nodes form one group. `kvnode regroup` splits it where racks and weights allow.")
     print(f"{fatal_failures(topology, lists)}.")

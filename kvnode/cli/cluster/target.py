@@ -26,6 +26,7 @@ from kvnode.cli.common_flags import DefaultTimeout
 from kvnode.cli.errors import CommandError
 from kvproto import kv_pb2
 from kvproto.text.address import split_address
+from kvproto.text.formatting import listed
 from kvproto.text.url import VARIABLE
 from kvproto.transport.connection_race import connect_first
 from kvproto.transport.resolver import Unresolved, resolve
@@ -154,7 +155,7 @@ def no_topology_message(arguments: Arguments) -> str:
 
 def unreachable_message(addresses: Sequence[str], arguments: Arguments) -> str:
     """Return the error message for when no node is reachable."""
-    where = _listed(addresses)
+    where = listed(addresses, 3)
     if arguments.seeds:
         source = VARIABLE if vars(arguments).get("is_from_variable") else "--seeds"
         return f"no node answers at {where}: check {source}, and that the nodes are running"
@@ -199,7 +200,7 @@ def any_reachable(addresses: Sequence[str], *, timeout_s: float) -> bool:
     threading.Thread(target=run, name="probe", daemon=True).start()
     is_reachable = outcome.result()
     if unresolved and len(unresolved) == len(addresses):
-        raise CommandError(f"no node answers at {_listed(addresses)}: {unresolved[0]}")
+        raise CommandError(f"no node answers at {listed(addresses, 3)}: {unresolved[0]}")
     return is_reachable
 
 
@@ -207,7 +208,3 @@ async def _probe(ip: str, port: int) -> None:
     with socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET) as probe:
         probe.setblocking(False)
         await asyncio.get_running_loop().sock_connect(probe, (ip, port))
-
-
-def _listed(addresses: Sequence[str]) -> str:
-    return ", ".join(addresses[:3]) + (", …" if len(addresses) > 3 else "")

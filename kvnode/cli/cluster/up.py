@@ -32,6 +32,7 @@ from kvnode.cli.errors import FAILED, INTERRUPTED, CommandError, UsageError
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import ClusterConfig
 from kvnode.storage.durable import PRIVATE_FOLDER, make_folder
+from kvproto.text.formatting import listed
 from kvproto.text.url import VARIABLE, format_url
 from kvproto.transport.tls import AUTHORITY_KEY
 
@@ -83,7 +84,7 @@ def _running_nodes(cluster: LocalCluster) -> str:
     """Describe which nodes are running at this moment."""
     if not (living := list(cluster.living())):
         return "no node is running"
-    return f"{_listed(living)} running; `{command_line('down', cluster.directory)}` stops all nodes"
+    return f"{_are(living)} running; `{command_line('down', cluster.directory)}` stops all nodes"
 
 
 def down(arguments: Arguments) -> int:
@@ -273,7 +274,7 @@ def _bring_up(cluster: LocalCluster) -> dict[str, str]:
     already = cluster.running()
     started = cluster.start(cluster.nodes)
     if already and started:
-        print(f"{_listed(already)} already running; starting only {', '.join(started)}", flush=True)
+        print(f"{_are(already)} already running; starting only {', '.join(started)}", flush=True)
     elif already:
         print(f"all {len(already)} nodes were already running")
     if woken := cluster.wake(already):
@@ -293,8 +294,8 @@ def _bring_up(cluster: LocalCluster) -> dict[str, str]:
     return outcome.failed
 
 
-def _listed(names: Sequence[str]) -> str:
-    return f"{', '.join(names)} {'is' if len(names) == 1 else 'are'}"
+def _are(names: Sequence[str]) -> str:
+    return f"{listed(names)} {'is' if len(names) == 1 else 'are'}"
 
 
 ShowState = Callable[[str, str, float], None]

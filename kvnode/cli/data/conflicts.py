@@ -16,6 +16,7 @@ from kvnode.cli.cluster import target
 from kvnode.cli.data.resolution import VOTES_NOTE, shown_outcomes, shown_rule
 from kvnode.cli.errors import CommandError
 from kvproto import kv_pb2
+from kvproto.text.formatting import printable
 
 _COLUMNS = ("keyspace", "key", "version", "written", "votes", "outcome", "value", "settled")
 
@@ -136,10 +137,10 @@ def _settled_rows(conflict: Conflict) -> list[list[str]]:
 def _row(
     conflict: Conflict, one: Sibling, votes: str, outcome: str, *, has_value: bool = True
 ) -> list[str]:
-    inside = f" in {terminal.printable(conflict.collection)}" if conflict.collection else ""
+    inside = f" in {printable(conflict.collection)}" if conflict.collection else ""
     return [
         conflict.keyspace,
-        terminal.printable(conflict.key) + inside,
+        printable(conflict.key) + inside,
         one.dot,
         terminal.instant(one.timestamp),
         votes,

@@ -14,6 +14,7 @@ from kvnode.cli import terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.data.requests import expect_write, opened
 from kvnode.cli.errors import FAILED
+from kvproto.text.formatting import printable
 
 
 def touch(arguments: Arguments) -> int:
@@ -55,7 +56,7 @@ def _ttl_of(
 
 def _print_ttl(key: bytes, left: float | None) -> int:
     if left is None:
-        print(f"kvnode: key '{terminal.printable(key)}' not found", file=sys.stderr)
+        print(f"kvnode: key '{printable(key)}' not found", file=sys.stderr)
         return FAILED
     never = "no expiry" if terminal.is_terminal() else "never"
     print(never if left == math.inf else f"{left:.0f}")

@@ -36,6 +36,7 @@ from kvnode.core.settings import Limits
 from kvnode.runtime.uploads import manifest_of
 from kvproto.formats.parts import PART_BYTES, BadManifest, Card, Manifest, digest, split, whole
 from kvproto.formats.timestamps import CONCURRENCY_WINDOW_MS
+from kvproto.text.formatting import printable
 
 SHOWN_MAX = 20
 GIVE_UP_AFTER = 100
@@ -146,7 +147,7 @@ def report(tally: Tally, kinds: tuple[str, ...]) -> None:
     for kind in kinds:
         listed = sorted(tally.problems.get(kind, ()))
         for key, why in listed[:SHOWN_MAX]:
-            print(f"{kind}: {terminal.printable(key)}: {why}")
+            print(f"{kind}: {printable(key)}: {why}")
         if len(listed) > SHOWN_MAX:
             print(f"{kind}: … and {len(listed) - SHOWN_MAX:,} more")
 

@@ -19,6 +19,7 @@ from kvnode.cli.data import notes
 from kvnode.cli.data.requests import opened
 from kvnode.cli.errors import INTERRUPTED, CommandError, UsageError
 from kvnode.cli.progress import progress
+from kvproto.text.formatting import printable
 
 _FLUSH_S = 0.2
 """Seconds between flushes of the output, so that the reader of a pipe sees keys promptly during a
@@ -144,7 +145,7 @@ class _Output:
         if self._is_raw:
             sys.stdout.buffer.write(b"".join([lead.encode() + key + b"\0" for lead, key in names]))
         else:
-            sys.stdout.write("".join([f"{lead}{terminal.printable(key)}\n" for lead, key in names]))
+            sys.stdout.write("".join([f"{lead}{printable(key)}\n" for lead, key in names]))
         sys.stdout.flush()
         self._flushed = time.monotonic()
 

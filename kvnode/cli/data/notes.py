@@ -16,8 +16,8 @@ import threading
 from collections.abc import Callable, Iterator
 
 import kvclient
-from kvnode.cli import terminal
 from kvnode.cli.arguments import Arguments, command_line
+from kvproto.text.formatting import printable
 
 SEARCH_S = 0.3
 """The default time limit, in seconds, for searching for a collection that the user may have
@@ -124,7 +124,7 @@ def _command(words: str, arguments: Arguments) -> str:
 
 
 def _quoted(name: bytes) -> str:
-    return shlex.quote(terminal.printable(name))
+    return shlex.quote(printable(name))
 
 
 def _note(text: str) -> None:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, cast
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.data.requests import opened
+from kvproto.text.formatting import printable
 
 if TYPE_CHECKING:
     import kvclient
@@ -34,7 +35,7 @@ def show(arguments: Arguments) -> int:
             timeout=arguments.timeout,
         )
         for key, value in listing:
-            print(f"{terminal.printable(key)}\t{terminal.printable(value)}")
+            print(f"{printable(key)}\t{printable(value)}")
     return 0
 
 

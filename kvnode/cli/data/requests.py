@@ -23,6 +23,7 @@ from kvnode.cli.data import conditional, notes
 from kvnode.cli.data.resolution import VOTES_NOTE, shown_outcomes, shown_rule
 from kvnode.cli.errors import CONDITION_FAILED, FAILED, CommandError, UsageError
 from kvnode.reports.sibling_outcomes import resolve_of
+from kvproto.text.formatting import printable
 
 _INPUT_MAX = 64 * 1024 * 1024
 """The maximum number of bytes read for a value, so that a source such as @/dev/zero cannot exhaust
@@ -67,7 +68,7 @@ def _explaining_typed_keys() -> Iterator[None]:
 
 
 def _not_found(keys: conditional.Keys, arguments: Arguments) -> int:
-    print(f"kvnode: key '{terminal.printable(arguments.key)}' not found", file=sys.stderr)
+    print(f"kvnode: key '{printable(arguments.key)}' not found", file=sys.stderr)
     if arguments.collection is None:
         notes.after_missing_key(cast("kvclient.Keyspace", keys), arguments)
     return FAILED
@@ -182,7 +183,7 @@ def _explain(record: kvclient.Record | None) -> int:
 
 
 def _show_explanation(record: kvclient.Record) -> None:
-    value = "absent" if record.value is None else terminal.printable(record.value[:1000])
+    value = "absent" if record.value is None else printable(record.value, 1000)
     print(f"value       {value if len(value) <= 200 else value[:200] + ' …'}")
     print(f"decided by  {_rule(record)} ({record.confidence})")
     if record.value is not None:

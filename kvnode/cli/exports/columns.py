@@ -32,6 +32,7 @@ from kvnode.cli.exports.rows import (
 )
 from kvnode.core.constants import KEY_BYTES_MAX
 from kvnode.core.typed_keys import KeyType
+from kvproto.text.formatting import listed, printable
 
 Record = Mapping[str, Any]
 _LISTED_MAX = 40
@@ -64,7 +65,7 @@ def missing_column(names: Sequence[str], options: Options) -> str | None:
         advice = f"choose the value with --value COLUMN, or store whole rows with only --key {key}"
     else:
         return None
-    return f"there is no column {absent!r} (found: {_listed(names)}); {advice}"
+    return f"there is no column {absent!r} (found: {_headings(names)}); {advice}"
 
 
 def _has_typed_columns(names: Sequence[str], options: Options) -> bool:
@@ -73,10 +74,9 @@ def _has_typed_columns(names: Sequence[str], options: Options) -> bool:
     return options.is_export and {TYPE, MEMBER} <= found
 
 
-def _listed(names: Sequence[str]) -> str:
-    shown = [name[:40] if name.isprintable() else repr(name[:40]) for name in names[:_LISTED_MAX]]
-    more = f" and {len(names) - len(shown):,} more" if len(names) > len(shown) else ""
-    return (", ".join(shown) or "none") + more
+def _headings(names: Sequence[str]) -> str:
+    starts = (printable(name[:40].encode(errors="backslashreplace")) for name in names)
+    return listed(starts, _LISTED_MAX) or "none"
 
 
 class Columns:
@@ -111,13 +111,13 @@ class Columns:
         """The columns that `row` reads."""
         for name in self.used:
             if names.count(name) > 1:
-                raise BadRow(f"two columns are called {name!r} (found: {_listed(names)})")
+                raise BadRow(f"two columns are called {name!r} (found: {_headings(names)})")
         self._add_notes(names)
 
     def _add_notes(self, names: Sequence[str]) -> None:
         if self._options.is_export:
             if unused := [name for name in names if name not in self.used]:
-                self._notes.add(f"these columns were not imported: {_listed(unused)}")
+                self._notes.add(f"these columns were not imported: {_headings(unused)}")
             return
         for role in (EXPIRES, TTL):
             if name := self._columns.get(role):
@@ -225,7 +225,7 @@ def _find(wanted: str, names: Sequence[str]) -> str | None:
         return wanted
     similar = [name for name in names if normalized(name) == normalized(wanted)]
     if len(similar) > 1:
-        raise BadRow(f"two columns are called {wanted!r} (found: {_listed(names)})")
+        raise BadRow(f"two columns are called {wanted!r} (found: {_headings(names)})")
     return similar[0] if similar else None
 
 

@@ -36,6 +36,7 @@ from kvnode.cli.exports.typed_reads import KeyAndType, listed_keys, member_rows
 from kvnode.cli.progress import progress
 from kvnode.cli.repair.missed_writes import wait_for_replicas
 from kvnode.storage.durable import PRIVATE_FILE, is_stream, writing
+from kvproto.text.formatting import printable
 
 _SEPARATORS = {"csv": ",", "tsv": "\t"}
 """The separator of each table format, by file extension."""
@@ -150,9 +151,9 @@ def _listed(listing: Iterator[tuple[bytes, kvclient.Row]]) -> Iterator[Row | Mis
 
 def _report_failure(row: Missing, number: int) -> None:
     if number <= SHOWN_MAX:
-        name = terminal.printable(row.key)
+        name = printable(row.key)
         if row.collection:
-            name += f" in collection {terminal.printable(row.collection)}"
+            name += f" in collection {printable(row.collection)}"
         print(f"failed: {name}: {row.why}", file=sys.stderr)
     elif number == SHOWN_MAX + 1:
         print("failed: … and more", file=sys.stderr)

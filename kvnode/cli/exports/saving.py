@@ -28,6 +28,7 @@ from kvnode.cli.errors import FAILED, CommandError, describe_error
 from kvnode.cli.progress import Progress, progress
 from kvnode.cli.repair.missed_writes import wait_for_replicas
 from kvnode.storage.durable import PRIVATE_FOLDER, make_folder, writing
+from kvproto.text.formatting import printable
 
 _FAILED = "failed"
 
@@ -108,7 +109,7 @@ async def _note_collections(keyspace: kvclient.AsyncKeyspace, prefix: bytes) -> 
         _note_skipped("collections, if there are any")
         return
     if name is not None:
-        _note_skipped(f"collections such as {terminal.printable(name)}")
+        _note_skipped(f"collections such as {printable(name)}")
 
 
 def _note_skipped(what: str) -> None:

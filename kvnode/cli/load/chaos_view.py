@@ -21,6 +21,7 @@ from kvclient.testing.run import Outcome, Phase
 from kvclient.testing.schedule import CHANGES, Fault
 from kvclient.testing.workloads import Load, Tally
 from kvnode.cli import terminal
+from kvproto.text.formatting import printable
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -241,7 +242,7 @@ def rows_of(verdict: Verdict) -> list[tuple[str, str]]:
         ("failed", f"{verdict.failed:,}" + (f" ({errors})" if errors else "")),
         ("worst latency", f"{verdict.worst_ms:,.0f} ms"),
         ("operations slower than 1 s", f"{verdict.slow:,}"),
-        *(("slowest", terminal.printable(line.encode())) for line in verdict.slowest),
+        *(("slowest", printable(line.encode())) for line in verdict.slowest),
         *(
             (_plural(kind), f"{verdict.count(kind):,}")
             for kind in Kind
@@ -254,7 +255,7 @@ def rows_of(verdict: Verdict) -> list[tuple[str, str]]:
             ("failed conditions", f"{verdict.ends['condition_failed']:,}"),
             ("linearizable keys", f"{verdict.linearizable:,}"),
             (_plural(Kind.NOT_LINEARIZABLE), f"{verdict.count(Kind.NOT_LINEARIZABLE):,}"),
-            *(("too complex to check", terminal.printable(k.encode())) for k in verdict.undecided),
+            *(("too complex to check", printable(k.encode())) for k in verdict.undecided),
         ]
     return rows
 
@@ -279,7 +280,7 @@ def _show(rows: Sequence[tuple[str, str]], verdict: Verdict, *, is_tried: bool =
     for finding in verdict.findings[:FINDINGS_SHOWN]:
         print(line_of(finding))
         for line in finding.counterexample:
-            print(f"  {terminal.printable(line.encode())}")
+            print(f"  {printable(line.encode())}")
     if (more := len(verdict.findings) - FINDINGS_SHOWN) > 0:
         print(f"and {more:,} more")
 
@@ -288,4 +289,4 @@ def line_of(finding: Finding) -> str:
     """Format a consistency violation as one line."""
     where = f"{finding.keyspace}/{finding.key}"
     text = f"{finding.kind}: {where}, operation {finding.op}: {finding.text}"
-    return terminal.printable(text.encode())
+    return printable(text.encode())

@@ -36,7 +36,7 @@ from kvnode.core.ring.types import (
     TransferStage,
 )
 from kvnode.core.ring.vacancies import vacancies_last
-from kvproto.text.formatting import abridged, listed
+from kvproto.text.formatting import FEW, listed
 
 Place = tuple[int, int]
 """A (partition, owner's node number) pair."""
@@ -200,8 +200,7 @@ def _check_losses(topology: Topology, lost: Mapping[int, Member], unproven: Unpr
     """
     if risky := at_risk(topology, lost, unproven):
         names = listed([member.id for member in lost.values()])
-        more = f" and {len(risky) - _NAMED_MAX:,} more" if len(risky) > _NAMED_MAX else ""
-        where = ", ".join(map(str, risky[:_NAMED_MAX])) + more
+        where = listed(map(str, risky), _NAMED_MAX)
         behind = [
             member.id
             for member in topology.members
@@ -214,7 +213,7 @@ def _check_losses(topology: Topology, lost: Mapping[int, Member], unproven: Unpr
         }
         raise InvalidChange(
             f"{names} may have held the only copies of some writes to "
-            f"{abridged(sorted(affected))}, in partitions {where}{cause}: start {names} if you "
+            f"{listed(sorted(affected), FEW)}, in partitions {where}{cause}: start {names} if you "
             "can, or accept losing those writes with --accept-loss"
         )
 

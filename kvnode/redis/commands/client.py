@@ -16,9 +16,10 @@ from kvnode.redis.cluster.broker import Kind
 from kvnode.redis.execution.rights import Denied
 from kvnode.redis.execution.table import command
 from kvnode.redis.protocol.arguments import integer, syntax_error
-from kvnode.redis.protocol.replies import OK, CommandError, Reply, Text, shown
+from kvnode.redis.protocol.replies import OK, QUOTED, CommandError, Reply, Text
 from kvnode.redis.state.logins import DEFAULT_USER
 from kvnode.redis.state.session import Session
+from kvproto.text.formatting import printable
 
 log = logging.getLogger(__name__)
 
@@ -59,11 +60,11 @@ def set_info(session: Session, arguments: list[bytes]) -> Reply:
     """Record the name or the version of the client library."""
     match arguments[2].lower():
         case b"lib-name":
-            session.library = label(arguments[3], shown(arguments[2]))
+            session.library = label(arguments[3], printable(arguments[2], QUOTED))
         case b"lib-ver":
-            session.library_version = label(arguments[3], shown(arguments[2]))
+            session.library_version = label(arguments[3], printable(arguments[2], QUOTED))
         case _:
-            raise CommandError(f"Unrecognized option '{shown(arguments[2])}'")
+            raise CommandError(f"Unrecognized option '{printable(arguments[2], QUOTED)}'")
     return OK
 
 
@@ -98,7 +99,7 @@ def _require_own_user(session: Session, arguments: list[bytes]) -> None:
     """Deny any other name, because only an administrator may learn which users exist."""
     if not (user := session.user()).may(Role.ADMIN):
         for option, value in zip(arguments[2::2], arguments[3::2], strict=False):
-            if option.upper() == b"USER" and shown(value) != user_name(session):
+            if option.upper() == b"USER" and printable(value, QUOTED) != user_name(session):
                 raise Denied(user, "close the connections of other users")
 
 
@@ -132,7 +133,7 @@ def kill(session: Session, arguments: list[bytes]) -> Reply:
 def unblock(session: Session, arguments: list[bytes]) -> Reply:
     """End the wait of a blocked command, as if it had timed out or with an error."""
     if len(arguments) > 4:
-        name = shown(arguments[1])
+        name = printable(arguments[1], QUOTED)
         raise CommandError(
             f"unknown subcommand or wrong number of arguments for '{name}'. Try CLIENT HELP."
         )
@@ -228,7 +229,7 @@ def _filter(session: Session, option: bytes, value: bytes) -> _Filter:
         case b"LADDR":
             return lambda each: each.client.local_address.encode() == value
         case b"USER":
-            return _of_user(session, shown(value))
+            return _of_user(session, printable(value, QUOTED))
         case b"SKIPME" if value.lower() in (b"yes", b"no"):
             spared = session if value.lower() == b"yes" else None
             return lambda each: each is not spared
@@ -244,7 +245,7 @@ def _of_user(session: Session, name: str) -> _Filter:
 
 def _of_type(name: bytes) -> _Filter:
     if (wanted := name.lower()) not in _TYPES:
-        raise CommandError(f"Unknown client type '{shown(name)}'")
+        raise CommandError(f"Unknown client type '{printable(name, QUOTED)}'")
     return lambda each: wanted == (b"pubsub" if each.is_subscribed else b"normal")
 
 

@@ -7,9 +7,10 @@ from kvnode.redis.commands.client import label, user_name
 from kvnode.redis.execution.table import Allowed, command
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.arguments import integer, syntax_error
-from kvnode.redis.protocol.replies import OK, CommandError, Reply, Status, WrongArity, shown
+from kvnode.redis.protocol.replies import OK, QUOTED, CommandError, Reply, Status, WrongArity
 from kvnode.redis.state.logins import DEFAULT_USER, wrong_password
 from kvnode.redis.state.session import Session
+from kvproto.text.formatting import printable
 
 REDIS_VERSION = "7.2.0"
 """The version of Redis whose commands kvnode follows. Clients choose features by it."""
@@ -63,7 +64,7 @@ def hello(session: Session, arguments: list[bytes]) -> Steps[Reply]:
         elif option.upper() == b"SETNAME" and values:
             name, place = label(values[0], "Client names"), place + 2
         else:
-            raise CommandError(f"Syntax error in HELLO option '{shown(option)}'")
+            raise CommandError(f"Syntax error in HELLO option '{printable(option, QUOTED)}'")
     if credentials is not None:
         yield from _log_in(session, *credentials)
     if not session.is_authenticated:

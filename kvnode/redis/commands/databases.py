@@ -10,10 +10,11 @@ from kvnode.redis.execution.rights import FlushDenied, require_database
 from kvnode.redis.execution.table import Availability, command
 from kvnode.redis.procedures.steps import Steps, wait
 from kvnode.redis.protocol.arguments import NOT_AN_INTEGER, syntax_error
-from kvnode.redis.protocol.replies import OK, CommandError, Reply, shown
+from kvnode.redis.protocol.replies import OK, QUOTED, CommandError, Reply
 from kvnode.redis.state.session import Session
 from kvnode.runtime.access.audit import note
 from kvproto import kv_pb2
+from kvproto.text.formatting import printable
 
 _MODES: Final = ((), (b"SYNC",), (b"ASYNC",))
 _FLUSH_DIFFERENCES: Final = (
@@ -82,7 +83,9 @@ async def _find_or_create(session: Session, name: str, argument: bytes) -> None:
             raise
     elif not await keyspaces.exists(name):
         require_database(session, name)
-        raise CommandError(f"{NOT_AN_INTEGER}, and no keyspace is named '{shown(argument)}'")
+        raise CommandError(
+            f"{NOT_AN_INTEGER}, and no keyspace is named '{printable(argument, QUOTED)}'"
+        )
 
 
 def _check_mode(arguments: list[bytes]) -> None:

@@ -18,13 +18,14 @@ from kvnode.redis.execution.table import (
 )
 from kvnode.redis.procedures.steps import Steps, execute
 from kvnode.redis.protocol.arguments import INT64_MAX, INT64_MIN
-from kvnode.redis.protocol.replies import CommandError, Reply, shown
+from kvnode.redis.protocol.replies import QUOTED, CommandError, Reply
 from kvnode.redis.state.session import Session
 from kvnode.redis.values import times
 from kvnode.redis.values.access import checked, for_writer
 from kvnode.redis.values.headers import find_keys, header_in, header_read, retire_if_empty
 from kvnode.runtime.clients.requests import Write
 from kvproto.formats.expiry import NEVER, stored_expiry
+from kvproto.text.formatting import printable
 
 
 def _sets_ttl(name: str) -> Callable[[Handler], Handler]:
@@ -148,7 +149,7 @@ def _parse_options(arguments: list[bytes]) -> list[bytes]:
     options = [each.upper() for each in arguments]
     for option, argument in zip(options, arguments, strict=True):
         if option not in (b"NX", b"XX", b"GT", b"LT"):
-            raise CommandError(f"Unsupported option {shown(argument)}")
+            raise CommandError(f"Unsupported option {printable(argument, QUOTED)}")
     if b"NX" in options and options.count(b"NX") < len(options):
         raise CommandError("NX and XX, GT or LT options at the same time are not compatible")
     if b"GT" in options and b"LT" in options:

@@ -24,10 +24,11 @@ from kvnode.redis.execution.rights import Denied
 from kvnode.redis.execution.table import ALL_KEYS, ONE_KEY, Allowed, Availability, command
 from kvnode.redis.procedures.steps import Steps, sleep
 from kvnode.redis.protocol.patterns import Pattern
-from kvnode.redis.protocol.replies import CommandError, Push, Reply, Several, WrongArity, shown
+from kvnode.redis.protocol.replies import QUOTED, CommandError, Push, Reply, Several, WrongArity
 from kvnode.redis.state.session import Session
 from kvnode.redis.values.cursors import Matcher
 from kvnode.runtime.peers.publications import Publication
+from kvproto.text.formatting import printable
 
 SENTINEL_CHANNELS: Final = frozenset(
     b"+switch-master +sdown -sdown +odown -odown +slave +sentinel +slave-reconf-done "
@@ -70,7 +71,7 @@ def _require_readable(session: Session, arguments: list[bytes]) -> None:
     user, first = session.user(), 2 if arguments[0].upper() == b"PUBSUB" else 1
     for channel in arguments[first:]:
         if not _may_read(user, channel):
-            raise Denied(user, f"read the channel '{shown(channel)}'")
+            raise Denied(user, f"read the channel '{printable(channel, QUOTED)}'")
 
 
 @command(
@@ -84,7 +85,9 @@ def _require_readable(session: Session, arguments: list[bytes]) -> None:
 def publish(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Send a message to the subscribers of a channel, on all nodes."""
     if arguments[1] in SENTINEL_CHANNELS:
-        raise CommandError(f"the channel '{shown(arguments[1])}' is reserved for Sentinel events")
+        raise CommandError(
+            f"the channel '{printable(arguments[1], QUOTED)}' is reserved for Sentinel events"
+        )
     return (yield from _publish(session, arguments[1], arguments[2], is_sharded=False))
 
 

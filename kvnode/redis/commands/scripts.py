@@ -25,8 +25,9 @@ from kvnode.redis.lua.cache import Script, parse, sha_of
 from kvnode.redis.lua.workers import Kind, Message, Stopped, Worker
 from kvnode.redis.procedures.steps import Steps, wait
 from kvnode.redis.protocol.arguments import integer
-from kvnode.redis.protocol.replies import OK, CommandError, Encoded, Reply, shown
+from kvnode.redis.protocol.replies import OK, QUOTED, CommandError, Encoded, Reply
 from kvnode.redis.state.session import Session
+from kvproto.text.formatting import printable
 
 log = logging.getLogger(__name__)
 
@@ -177,7 +178,7 @@ def _answer(worker: Worker, calls: Calls, message: Message) -> Steps[Reply]:
             return sha_of(message.body)
         return (yield from wait(asyncio.to_thread(sha_of, message.body)))
     if message.kind is Kind.LOG:
-        log.debug("redis_script_log text=%r", shown(message.body))
+        log.debug("redis_script_log text='%s'", printable(message.body, QUOTED))
         return OK
     reader = hiredis.Reader()
     reader.feed(message.body)

@@ -28,13 +28,14 @@ from kvnode.redis.monitoring.stats import LOOKUPS, UNKNOWN
 from kvnode.redis.procedures.steps import Steps, wait
 from kvnode.redis.protocol.arguments import syntax_error
 from kvnode.redis.protocol.patterns import Pattern
-from kvnode.redis.protocol.replies import OK, CommandError, Reply, Text, shown
+from kvnode.redis.protocol.replies import OK, QUOTED, CommandError, Reply, Text
 from kvnode.redis.state.session import Session
 from kvnode.runtime.access.audit import note
 from kvnode.runtime.admin.keyspace_usage import keyspace_usage
 from kvnode.runtime.load import memory_bytes
 from kvnode.runtime.sockets import KEEPALIVE_IDLE_S
 from kvproto import kv_pb2
+from kvproto.text.formatting import printable
 
 _PATTERNS_BYTES_MAX = 4_096
 """The total length of the patterns of one CONFIG GET, all of which are compiled at once."""
@@ -135,12 +136,13 @@ def _parse_flags(pairs: list[bytes]) -> str:
     for name in pairs[::2]:
         if name.lower() in (b"maxmemory", b"maxmemory-policy"):
             raise CommandError(
-                f"CONFIG SET cannot change '{shown(name)}': "
+                f"CONFIG SET cannot change '{printable(name, QUOTED)}': "
                 "use `kvnode keyspace alter` with --max-bytes or --evict"
             )
         if name.lower() != b"notify-keyspace-events":
             raise CommandError(
-                f"CONFIG SET cannot change '{shown(name)}': kvnode's settings are in cluster.toml"
+                f"CONFIG SET cannot change '{printable(name, QUOTED)}': "
+                "kvnode's settings are in cluster.toml"
             )
     try:
         return normalized_flags(pairs[-1].decode())

@@ -48,7 +48,7 @@ from kvnode.redis.monitoring.spans import with_span
 from kvnode.redis.monitoring.stats import LOOKUPS, UNKNOWN
 from kvnode.redis.procedures.steps import Steps, together
 from kvnode.redis.protocol.parser import ARGUMENT_COST
-from kvnode.redis.protocol.replies import CommandError, Reply, Status, WrongArity, WrongType, shown
+from kvnode.redis.protocol.replies import QUOTED, CommandError, Reply, Status, WrongArity, WrongType
 from kvnode.redis.protocol.reply_memory import Postponed, ReplyMemory, size_of_reply
 from kvnode.redis.state.session import Session, Transaction
 from kvnode.redis.state.shared_calls import ALONE
@@ -57,6 +57,7 @@ from kvnode.redis.values.headers import retire_if_empty
 from kvnode.redis.values.latching import NeedsKeyAlone, release_latches, take_latches, widen_latches
 from kvnode.redis.values.matches import with_matches
 from kvnode.redis.values.wholes import as_whole, new_moment
+from kvproto.text.formatting import printable
 
 ARGUMENTS_MAX = 250_000
 """The most arguments of a command, and of a wave. They are checked in one turn."""
@@ -520,12 +521,12 @@ def find_command(arguments: list[bytes]) -> Command:
             why = (
                 reason_for(name + b"|" + second) or f"kvnode has no such {name.decode()} subcommand"
             )
-            raise CommandError(f"unknown subcommand '{shown(arguments[1])}': {why}")
+            raise CommandError(f"unknown subcommand '{printable(arguments[1], QUOTED)}': {why}")
     if command is None:
         if name in SUBCOMMANDS:
             raise WrongArity(name.decode())
         why = reason_for(name) or "kvnode has no such command"
-        raise CommandError(f"unknown command '{shown(arguments[0])}': {why}")
+        raise CommandError(f"unknown command '{printable(arguments[0], QUOTED)}': {why}")
     if len(arguments) != command.arity and not len(arguments) >= -command.arity > 0:
         raise WrongArity(command.name)
     return command

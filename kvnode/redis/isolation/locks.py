@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from math import log2
 from typing import TypeVar
 
 from kvnode.core.ring.rights import Role
@@ -29,6 +30,7 @@ from kvnode.redis.values.access import is_usable
 from kvnode.redis.values.latching import compare_again, contended, longest_wait_ms, without_latches
 from kvnode.redis.values.leases import Lease, Name
 from kvnode.runtime.clock import now_us
+from kvproto.policy.backoff import backoff
 
 T = TypeVar("T")
 
@@ -37,7 +39,9 @@ LOCKS_MAX = 1_024
 _LOCKS_PER_STEP = 32
 _CHECKS_PER_LEASE = 10
 _PURPOSE = b"lock"
-_FIRST_PAUSE_S, _LONGEST_PAUSE_S, _PAUSE_GROWTH = 0.003, 0.1, 1.25
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.003, 0.1
+_GROWTH = log2(1.25)
+"""The doublings that make a pause a quarter longer."""
 
 
 def require_allowed(session: Session) -> None:
@@ -98,7 +102,7 @@ class Locks:
 
     def acquire(self, wanted: list[Name], deadline_us: int) -> Steps[None]:
         """Take the locks of keys that are given in ascending order."""
-        session, holder, pause_s = self._session, None, _FIRST_PAUSE_S
+        session, holder, growth = self._session, None, 0.0
         while rest := wanted[len(self._held) :]:
             yield from self.keep()
             # While it waits for one lock, a run must not keep taking later ones from others.
@@ -116,9 +120,9 @@ class Locks:
             if now_us() >= deadline_us:
                 raise contended()
             # Only a slow holder lengthens the pause, so a run that has waited is not put behind.
-            pause_s = _PAUSE_GROWTH * pause_s if results[0] == holder else _FIRST_PAUSE_S
-            holder, pause_s = results[0], min(pause_s, _LONGEST_PAUSE_S)
-            yield from without_latches(session, sleep(session.host.random.uniform(0, pause_s)))
+            holder, growth = results[0], (growth + _GROWTH if results[0] == holder else 0)
+            pause_s = backoff(session.host.random.uniform, _FIRST_PAUSE_S, _LONGEST_PAUSE_S, growth)
+            yield from without_latches(session, sleep(pause_s))
 
     def keep(self) -> Steps[None]:
         """Renew the locks if half of their lifetime has passed.

@@ -6,7 +6,8 @@ import hashlib
 from collections import OrderedDict
 from typing import NamedTuple
 
-from kvnode.redis.protocol.replies import CommandError, shown
+from kvnode.redis.protocol.replies import QUOTED, CommandError
+from kvproto.text.formatting import printable
 
 SCRIPT_BYTES_MAX = 1 << 20
 """The longest script."""
@@ -46,15 +47,15 @@ def parse(text: bytes) -> Script:
         raise CommandError("Invalid script shebang")
     engine, *options = line.split()
     if engine != b"#!lua":
-        raise CommandError(f"Unexpected engine in script shebang: {shown(engine)}")
+        raise CommandError(f"Unexpected engine in script shebang: {printable(engine, QUOTED)}")
     flags: list[bytes] = []
     for option in options:
         if not option.startswith(b"flags="):
-            raise CommandError(f"Unknown lua shebang option: {shown(option)}")
+            raise CommandError(f"Unknown lua shebang option: {printable(option, QUOTED)}")
         flags += filter(None, option.removeprefix(b"flags=").split(b","))
     for flag in flags:
         if flag not in _FLAGS:
-            raise CommandError(f"Unexpected flag in script shebang: {shown(flag)}")
+            raise CommandError(f"Unexpected flag in script shebang: {printable(flag, QUOTED)}")
     return Script(sha_of(text), newline + rest, b"no-writes" in flags)
 
 

@@ -24,7 +24,8 @@ from typing import Any, Final, TypeAlias
 from kvnode.core.messages.events import ErrorCode
 from kvproto.formats.reasons import ErrorWithReason, Reason
 
-_SHOWN_CHARS = 128
+QUOTED = 128
+"""The most bytes of a client's argument that an error quotes."""
 _COPIED_BYTES = 128
 """A copy of a string up to this size takes less memory than joining three pieces does."""
 
@@ -69,7 +70,7 @@ class CommandError(ErrorWithReason):
     """An error reply. A command raises it, and the connection stays open.
 
     Args:
-        message: What failed. Quote a client's input with `shown`.
+        message: What failed. Quote a client's input with `printable`, up to `QUOTED` bytes.
         code: The first word of the reply, by which clients choose an exception class.
         cause: The outcome for the node's metrics, if `code` does not determine it.
         reason: The specific cause, which only gRPC clients receive.
@@ -122,11 +123,6 @@ Reply: TypeAlias = (
 
 OK: Final = Status("OK")
 NULL_ARRAY: Final = NullArray()
-
-
-def shown(argument: bytes) -> str:
-    """Return the beginning of a client's argument, for an error message."""
-    return argument[:_SHOWN_CHARS].decode(errors="replace")
 
 
 def float_text(number: float) -> bytes:

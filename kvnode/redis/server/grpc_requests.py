@@ -28,7 +28,7 @@ from kvnode.redis.execution.table import COMMANDS, NO_KEYS, READS, SUBCOMMANDS, 
 from kvnode.redis.procedures.driver import Run
 from kvnode.redis.procedures.steps import Steps, wait
 from kvnode.redis.protocol.parser import ARGUMENT_COST
-from kvnode.redis.protocol.replies import CommandError, NullArray, Reply, shown
+from kvnode.redis.protocol.replies import QUOTED, CommandError, NullArray, Reply
 from kvnode.redis.server.grpc_terms import fill_claims
 from kvnode.redis.server.reply_trees import DEPTH_MAX, TooDeep, fill
 from kvnode.redis.state.session import NoConnection, Session
@@ -40,6 +40,7 @@ from kvnode.runtime.clients.validation import EXPIRED, InvalidOperation
 from kvproto import kv_pb2
 from kvproto.formats.commands import COMMANDS_MAX, REPLIES_BYTES_MAX
 from kvproto.policy.command_retries import may_block
+from kvproto.text.formatting import printable
 
 _SMALL_REPLY_BYTES = 256
 """A reply of up to this size is sent even if the memory for replies is used up."""
@@ -176,7 +177,7 @@ class RunningRequest(NoConnection):
         host, name = session.host, session.keyspace
         if commands and host.node.topology.keyspace(name) is None:  # noqa: SIM102
             if not (yield from wait(host.keyspaces.exists(name))):
-                text = f"unknown keyspace {shown(name.encode())!r}"
+                text = f"unknown keyspace {printable(name.encode(), QUOTED)!r}"
                 self._refuse(kv_pb2.UNKNOWN_KEYSPACE, kv_pb2.NOT_APPLIED, text)
                 return
         for wave in waves_of(session, commands):

@@ -9,7 +9,8 @@ from typing import Final, TypeVar
 from kvnode.redis.procedures.steps import Steps, sleep
 from kvnode.redis.protocol.arguments import integer, syntax_error
 from kvnode.redis.protocol.patterns import Pattern
-from kvnode.redis.protocol.replies import CommandError, shown
+from kvnode.redis.protocol.replies import QUOTED, CommandError
+from kvproto.text.formatting import printable
 
 T = TypeVar("T")
 
@@ -41,7 +42,7 @@ def scan_options(options: list[bytes], *, has_type: bool) -> tuple[bytes, int, s
             case [b"COUNT", value] if integer(value) > 0:
                 count = int(value)
             case [b"TYPE", value] if has_type:
-                kind = shown(value).lower()
+                kind = printable(value, QUOTED).lower()
             case _:
                 raise syntax_error()
     return pattern, count, kind

@@ -43,8 +43,9 @@ from kvproto.formats.conditional import Action, Condition, ConditionalRequest, V
 from kvproto.formats.expiry import NEVER, requested_expiry, stored_expiry
 from kvproto.formats.reasons import Reason
 from kvproto.formats.token import partition_of, token
+from kvproto.policy.backoff import backoff
 
-_FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 0.002, 0.1
+_BACKOFF_S = 0.002, 0.1
 _READ = ConditionalRequest(Action.READ, is_raw=True)
 _NEVER_HOLDS = ConditionalRequest(Action.DELETE, Condition.VERSION, version=1, is_raw=True)
 LOST_RECEIPT = "the member no longer records whether an earlier attempt has changed it"
@@ -141,7 +142,7 @@ def rewrite_record(
     `seen` is the result of `read_latest`, if the caller has one.
     """
     deadline_us = now_us() + 1_000 * longest_wait_ms(session)
-    backoff_s = _FIRST_BACKOFF_S
+    pauses = 0
     while now_us() < deadline_us:
         seen = seen or (yield from read_latest(session, target))
         if (update := (yield from plan(seen))) is None:
@@ -159,11 +160,11 @@ def rewrite_record(
             if seen.value is None and seen.version:
                 seen = None  # A failure that is answered from its receipt has no value.
         elif (lease := (yield from leases.acquire(session, target.key))) is None:
-            pause = sleep(session.host.random.uniform(0, backoff_s))
+            pause = sleep(backoff(session.host.random.uniform, *_BACKOFF_S, pauses))
             # A header or another key that the command has read must stay as it is.
             is_only_read = not target.member and len(session.latches.names) == 1
             yield from without_latches(session, pause) if is_only_read else pause
-            seen, backoff_s = None, min(2 * backoff_s, _LONGEST_BACKOFF_S)
+            seen, pauses = None, pauses + 1
         elif (seen := (yield from _with_lease(session, target, plan, lease))) is None:
             return True
     raise contended()

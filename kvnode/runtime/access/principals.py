@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvnode.core.ring.rights import Right, Role, User
+from kvproto.text.formatting import listed, printable
 
 _EVERYTHING: Final = User(name="anybody", rights=(Right(Role.ADMIN),))
 # Every denied operation of a batch carries its own message, so messages must stay short.
@@ -88,10 +89,8 @@ def login_failed(name: str, cause: str) -> str:
 
 def denial(user: User, action: str) -> str:
     """Return the message for a denied action, which also lists what the user may do."""
-    rights = [_describe(right) for right in user.rights[:_RIGHTS_SHOWN]]
-    if more := len(user.rights) - len(rights):
-        rights.append(f"and has {more} more")
-    allowed = f"may {', '.join(rights)}" if rights else "has no rights"
+    rights = listed(map(_describe, user.rights), _RIGHTS_SHOWN)
+    allowed = f"may {rights}" if rights else "has no rights"
     return f"{user.name} may not {action}; {user.name} {allowed}"
 
 
@@ -101,6 +100,6 @@ def _describe(right: Right) -> str:
     where = f"keyspace {right.keyspace}" if right.keyspace else "all keyspaces"
     if not right.prefix:
         return f"{right.role} {where}"
-    prefix = right.prefix[:_NAME_CHARS_SHOWN].decode(errors="replace")
+    prefix = printable(right.prefix, _NAME_CHARS_SHOWN)
     cut = "..." if len(right.prefix) > _NAME_CHARS_SHOWN else ""
-    return f"{right.role} keys with prefix {prefix!r}{cut} in {where}"
+    return f"{right.role} keys with prefix '{prefix}'{cut} in {where}"

@@ -24,7 +24,7 @@ from kvnode.runtime.pump import Pump
 from kvnode.runtime.ticker import Ticker
 from kvnode.storage.port import Engine
 from kvproto.kv_pb2 import Ailment
-from kvproto.text.formatting import abridged, count
+from kvproto.text.formatting import FEW, count, listed
 
 log = logging.getLogger(__name__)
 
@@ -66,7 +66,7 @@ class Diagnosis(Collector):
         if rivals := symptoms.clock_ahead_ms:
             ahead_ms = min(rivals.values(), key=abs)
             how = f"{abs(ahead_ms) / 1_000:,.0f} s {'ahead of' if ahead_ms > 0 else 'behind'}"
-            text = f"has a clock that is {how} {abridged(sorted(rivals))}"
+            text = f"has a clock that is {how} {listed(sorted(rivals), FEW)}"
             yield Ailment(kind=ailments.SKEWED_CLOCK, text=text)
         for peer, symptom in symptoms.slow_links.items():
             if symptom.is_lasting:

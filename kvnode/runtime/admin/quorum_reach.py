@@ -10,7 +10,7 @@ from __future__ import annotations
 from kvnode.core.node import Node
 from kvnode.core.ring.availability import served_partitions
 from kvnode.core.ring.topology import Topology
-from kvproto.text.formatting import abridged, count
+from kvproto.text.formatting import FEW, count, listed
 
 
 class QuorumReach:
@@ -39,6 +39,7 @@ class QuorumReach:
         if 2 * served >= topology.partitions:
             return ""
         return (
-            f"this node cannot reach {abridged(missing)}, so it has a quorum in only {served:,} of "
+            f"this node cannot reach {listed(missing, FEW)}, "
+            f"so it has a quorum in only {served:,} of "
             f"{count(topology.partitions, 'partition')}"
         )

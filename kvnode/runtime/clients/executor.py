@@ -82,6 +82,7 @@ from kvproto.formats.expiry import NEVER
 from kvproto.formats.reasons import Reason
 from kvproto.formats.timestamps import ms_of_hlc, should_restamp
 from kvproto.policy.counter_writers import TOTAL_MAX, is_total
+from kvproto.text.formatting import printable
 
 _CANCELLATIONS_S = 0.25
 """The time after a pause in which a node reads the cancellations that were sent during it."""
@@ -254,7 +255,7 @@ class _Preparer:
         if request.ttl_ms or operation.expires_ms or keyspace.ttl_s:
             operation = _copy(operation)  # Its expiry is changed below.
         if isinstance(operation, Increment) and not is_total(operation.value):
-            amount = operation.value[:32].decode(errors="replace")
+            amount = printable(operation.value, 32)
             raise InvalidOperation(
                 f"the absolute value of 'by' must be at most {TOTAL_MAX:,}, got {amount}"
             )

@@ -11,12 +11,13 @@ that has changed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import TypeAlias
 
 from kvnode.core.ring.bootstrap import Bootstrap
 from kvnode.core.ring.topology import FIRST_EPOCH, NodeId, Topology
+from kvproto.text.formatting import listed
 
 Later: TypeAlias = Callable[[float, Callable[[], None]], object]
 """Schedules a callback after a number of seconds."""
@@ -78,8 +79,9 @@ class Membership:
     @property
     def why_isolated(self) -> str:
         """One line for the operator on why this node serves no requests."""
+        absent = listed(self._bootstrap.waits_for, _NAMES_MAX)
         return self._why_outside or (
-            f"{self._here} is new and has not reached {listed(self._bootstrap.waits_for)} yet: "
+            f"{self._here} is new and has not reached {absent} yet: "
             "it serves no requests until it knows whether the cluster is already running"
         )
 
@@ -101,7 +103,7 @@ class Membership:
         self._why_outside = ""
         if topology.member(self._here) is None:
             self.was_outside = True
-            have = listed(one.id for one in topology.members)
+            have = listed([one.id for one in topology.members], _NAMES_MAX)
             self._why_outside = (
                 f"{self._here} is not a member of the running cluster {topology.name} "
                 f"({have}): it serves no requests until you add it with `kvnode add "
@@ -139,11 +141,3 @@ class Membership:
     def _on_waited(self) -> None:
         self._bootstrap.has_waited = True
         self.consider()
-
-
-def listed(names: Iterable[str]) -> str:
-    """Join names for a message, as in "n1, n2 and n3"."""
-    *some, last = names
-    if len(some) >= _NAMES_MAX:
-        return f"{', '.join(some[: _NAMES_MAX - 1])} and {len(some) + 2 - _NAMES_MAX} more"
-    return f"{', '.join(some)} and {last}" if some else last

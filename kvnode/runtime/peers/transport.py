@@ -30,6 +30,7 @@ from kvnode.runtime.peers.codec import BadFrame, parse_hello
 from kvnode.runtime.peers.incarnations import who_answers
 from kvnode.runtime.peers.link import Link, Peer, payload
 from kvnode.runtime.sockets import keep_alive
+from kvproto.policy.backoff import backoff
 from kvproto.transport.status import StreamEnded
 from kvproto.transport.stream import ClientEnd, dial
 from kvproto.transport.tls import TLS
@@ -155,11 +156,12 @@ class Dialler:
             pause_s = self._shortest_s
         unconnected = sum(not other.link.is_open for other in self._peers)
         self._pause_s = min(_BACKOFF * self._pause_s, _QUIET_REDIAL_S * max(1, unconnected))
-        share = random.uniform(0.2, 1)  # The jitter keeps peers from reconnecting in lockstep.
-        await asyncio.sleep(share * self._shortest_s)
+        # The jitter keeps peers from reconnecting in lockstep. It shortens both waits alike.
+        least_s = backoff(random.uniform, self._shortest_s, self._shortest_s, least=0.2)
+        await asyncio.sleep(least_s)
         if pause_s > self._shortest_s:
             with suppress(TimeoutError):
-                async with asyncio.timeout(share * (pause_s - self._shortest_s)):
+                async with asyncio.timeout(least_s * (pause_s / self._shortest_s - 1)):
                     await self._is_wanted.wait()
 
     async def _serve_once(self, address: str) -> bool:

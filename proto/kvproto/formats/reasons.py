@@ -70,8 +70,6 @@ class Reason(StrEnum):
     """The change must wait for rebalancing, or for a change of n, r or w."""
     NODE_NOT_RUNNING = "node_not_running"
     """Nothing responds at the address of a joining node."""
-    NODE_REMOVED = "node_removed"
-    """The node refuses to start, because it is no longer a member."""
 
     # ---- failures that the client detects ----
     RECEIPT_LOST = "receipt_lost"

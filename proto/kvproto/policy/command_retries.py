@@ -30,8 +30,6 @@ POPS: Final = frozenset(b"BLPOP BRPOP LPOP RPOP".split())
 MOVES: Final = frozenset(b"BLMOVE BRPOPLPUSH LMOVE RPOPLPUSH".split())
 _MEMBER_POPS = {b"SPOP": 2, b"ZPOPMAX": 2, b"ZPOPMIN": 2, b"BZPOPMAX": 3, b"BZPOPMIN": 3}
 """The number of arguments with which each of these commands pops one member of one key."""
-TAKES: Final = frozenset((*MOVES, *_MEMBER_POPS))
-"""The commands that can have a call id only at a node which reports `recognises_takes`."""
 _IDEMPOTENT = frozenset(
     b"""DEL HDEL HMSET HSET MSET PERSIST PFADD PFMERGE PSETEX SADD SETEX SREM UNLINK ZREM
     ZREMRANGEBYLEX ZREMRANGEBYSCORE""".split()

@@ -1,8 +1,9 @@
-"""Formats numbers, lists and conflict rules for messages."""
+"""Formats numbers, bytes, lists and conflict rules for messages."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import codecs
+from collections.abc import Iterable
 
 _REWORDED = {
     "no version is held": "no replica that responded has the key",
@@ -13,7 +14,8 @@ _REWORDED = {
     ),
 }
 
-_NAMES_MAX = 6
+FEW = 6
+"""The usual limit of a list of names that can be as long as the cluster is large."""
 
 
 def count(number: int, noun: str = "", plural: str = "") -> str:
@@ -41,16 +43,30 @@ def elapsed(seconds: float) -> str:
     return f"{whole} s"
 
 
-def listed(names: Sequence[str]) -> str:
-    """Join names as in "n1, n2 and n3"."""
-    return " and ".join([", ".join(names[:-1]), names[-1]] if len(names) > 1 else names)
+def listed(names: Iterable[str], limit: int | None = None, *, last: str = "and") -> str:
+    """Join names as in "n1, n2 and n3", or as in "n1, n2 and 56 more" if they exceed `limit`."""
+    words = list(names)
+    if limit is not None and len(words) > limit:
+        words[limit:] = [f"{len(words) - limit:,} more"]
+    return f"{', '.join(words[:-1])} {last} {words[-1]}" if len(words) > 1 else "".join(words)
 
 
-def abridged(names: Sequence[str]) -> str:
-    """Join names like `listed`, but shorten a long list to "n1, n2, n3 and 56 others"."""
-    if len(names) <= _NAMES_MAX:
-        return listed(names)
-    return listed([*names[:3], f"{len(names) - 3:,} others"])
+def printable(data: bytes, limit: int | None = None, *, keep: str = "") -> str:
+    r"""Return bytes as text, with `\xNN` for each byte of invalid UTF-8 or of an unprintable
+    character that is not in `keep`. Only what fits whole into the first `limit` bytes is shown.
+    """
+    if limit is None or len(data) <= limit:
+        text = data.decode("utf-8", "backslashreplace")
+    else:
+        text = codecs.getincrementaldecoder("utf-8")("backslashreplace").decode(data[:limit])
+    if text.isprintable():
+        return text
+    escapes = {
+        ord(each): "".join(f"\\x{byte:02x}" for byte in each.encode())
+        for each in set(text)
+        if not each.isprintable() and each not in keep
+    }
+    return text.translate(escapes)
 
 
 def plain_rule(rule: str) -> str:

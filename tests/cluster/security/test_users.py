@@ -307,7 +307,7 @@ def test_commands_report_what_they_did_for_a_user_who_may_only_write(secured, mo
     assert command(secured, "touch", "touched", "--ttl", "500", "--user", "will") == (0, "500\n")
     status, output = command(secured, "get", "touched", "--user", "will")
     assert status == 1
-    assert "will may read keyspace cartz, write keyspace default" in output
+    assert "will may read keyspace cartz and write keyspace default" in output
     assert command(secured, "repair", "--user", "will")[0] == 1
     logs = [secured.directory / name / "audit.log" for name in secured.ids]
     entries = [json.loads(line) for log in logs for line in log.read_text().splitlines()]

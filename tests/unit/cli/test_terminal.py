@@ -5,26 +5,12 @@ from __future__ import annotations
 import re
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from kvclient.results import Sibling
 from kvnode.cli import terminal
 from kvnode.runtime import uploads
 from kvproto.formats import parts
 from tests.unit.cli.builders import OnTerminal
-
-
-@given(st.binary())
-def test_no_control_byte_reaches_a_terminal(data: bytes) -> None:
-    assert terminal.printable(data).isprintable()
-
-
-def test_text_is_shown_as_it_is_and_the_rest_escaped() -> None:
-    assert terminal.printable("grün ∎".encode()) == "grün ∎"
-    assert terminal.printable(b"\x1b[31mred\x07\xff\x00") == "\\x1b[31mred\\x07\\xff\\x00"
-    assert terminal.printable("\u202eabc".encode()) == "\\u202eabc"
-    assert terminal.printable(b"a\tb\n", keep="\n\t") == "a\tb\n"
 
 
 def test_brief_value_shortens_a_value_or_describes_its_absence() -> None:

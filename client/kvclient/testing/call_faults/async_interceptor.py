@@ -14,6 +14,7 @@ from typing import Any
 
 from kvclient._api.async_lease import AsyncLease
 from kvclient._base.background import AsyncSignal, is_background
+from kvclient._base.key_names import describe
 from kvclient._calls import call_hook, validation
 from kvclient._calls.async_connection import AsyncConnection
 from kvclient._calls.call_hook import (
@@ -28,10 +29,11 @@ from kvclient.testing.call_faults import callers, increments, requests
 from kvclient.testing.call_faults.activity import current_runner
 from kvclient.testing.call_faults.blocks import Block, StuckLock
 from kvclient.testing.call_faults.callers import Caller
-from kvclient.testing.call_faults.calls import Site, current_site, in_lease, is_in_lease, shown
+from kvclient.testing.call_faults.calls import Site, current_site, in_lease, is_in_lease
 from kvclient.testing.call_faults.outcomes import CRASHES, SENT, UNRESOLVED, Outcome, Race
 from kvclient.testing.call_faults.scheduler import Scheduler, Step
 from kvclient.testing.call_faults.script import Script
+from kvproto.text.formatting import listed
 
 _POLL_S = 60.0
 
@@ -191,7 +193,7 @@ async def _pause(block: Block, scheduler: Scheduler, held: Step, race: Race) -> 
     if block.has_successor(rival.call for rival in scheduler.rivals()):
         scheduler.further_races.add(race)
     if scheduler.race is race and (leases := block.held_leases()):
-        names = " and ".join(shown(lease._name) for lease in leases)
+        names = listed(describe(lease._name) for lease in leases)
         scheduler.effect = f"{race.label}, and loses the lock {names} while the other callers run"
         with in_lease():
             for lease in leases:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import NamedTuple
 
-from kvclient._base.key_names import Name
+from kvclient._base.key_names import Name, describe
 from kvclient._calls.call_hook import CallKind
 from kvclient.testing.call_faults import callers, stacks
 from kvclient.testing.call_faults.stacks import Line
@@ -50,7 +50,7 @@ class Site(NamedTuple):
     def describe(self, keys: Sequence[Name]) -> str:
         """Return the method with its keys, and the line."""
         keys = [*dict.fromkeys(keys)]
-        texts = [*map(shown, keys[:_KEYS_SHOWN]), *["..."] * (len(keys) > _KEYS_SHOWN)]
+        texts = [*map(describe, keys[:_KEYS_SHOWN]), *["..."] * (len(keys) > _KEYS_SHOWN)]
         return f"{self.method}({', '.join(texts)}) at {Line(self.file, self.line)}"
 
 
@@ -66,13 +66,6 @@ class Call:
     def __str__(self) -> str:
         which = f" ({self.site.request} {self.repetition} of that line)" * (self.repetition > 1)
         return self.site.describe(self.keys) + which
-
-
-def shown(key: Name) -> str:
-    """Return a key as a report shows it."""
-    if isinstance(key, bytes):
-        return repr(key.decode(errors="backslashreplace"))
-    return f"{shown(key.key)} in {shown(key.collection)}"
 
 
 def current_site(request: str, name: str = "") -> Site | None:

@@ -19,7 +19,6 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import kvclient
-from kvnode.cli import terminal
 from kvnode.cli.data.files import GIVE_UP_AFTER, Loader
 from kvnode.cli.errors import CommandError
 from kvnode.cli.exports.from_redis.connection import (
@@ -34,6 +33,7 @@ from kvnode.cli.exports.from_redis.urls import Server
 from kvnode.cli.exports.seen_keys import SeenKeys
 from kvnode.cli.exports.typed_writes import expiry_commands
 from kvnode.cli.progress import Progress
+from kvproto.text.formatting import printable
 
 KEYS_AT_ONCE = 512
 """The most keys in flight, and the COUNT of a SCAN."""
@@ -161,14 +161,14 @@ class Copier:
         except (kvclient.KVError, Refused, Changed, CursorLost, _Unsupported) as error:
             self._tally.failed += 1
             self._failures_in_a_row += isinstance(error, (*_TRANSIENT, kvclient.StorageFull))
-            print(f"failed: {terminal.printable(key)}: {_why(error)}{await self._clean_up(key)}")
+            print(f"failed: {printable(key)}: {_why(error)}{await self._clean_up(key)}")
         else:
             self._failures_in_a_row = 0
             self._tally.gone += omissions is None
             self._tally.copied += omissions is not None
             self._tally.incomplete += bool(omissions)
             for each in omissions or ():
-                print(f"incomplete: {terminal.printable(key)}: copied without {each}")
+                print(f"incomplete: {printable(key)}: copied without {each}")
         finally:
             self._half_written.discard(key)
             self._slots.release()
@@ -196,7 +196,7 @@ class Copier:
 
     async def _copy(self, found: _Found) -> list[str]:
         if found.key_type not in (b"string", *TYPES):
-            raise _Unsupported(f"kvnode has no type like {terminal.printable(found.key_type)}")
+            raise _Unsupported(f"kvnode has no type like {printable(found.key_type)}")
         self._tally.got_default_ttl |= not found.expires_ms and self._to.ttl_s is None
         if found.small_value is not None:
             await self._copy_small_string(found, found.small_value)

@@ -19,7 +19,7 @@ from kvnode.core.membership.paxos.proposer import Proposer
 from kvnode.core.messages.events import NodeNumber
 from kvnode.core.replica.replica import Replica
 from kvnode.core.requests.quorum.coordinator import Coordinator
-from kvproto.text.formatting import abridged, count
+from kvproto.text.formatting import FEW, count, listed
 
 
 class RejoinProgress:
@@ -98,4 +98,4 @@ class RejoinProgress:
 
     def _names(self, nodes: Iterable[NodeNumber]) -> str:
         members = {number: self._replica.topology.by_number(number) for number in sorted(nodes)}
-        return abridged([each.id if each else f"#{number}" for number, each in members.items()])
+        return listed([each.id if each else f"#{number}" for number, each in members.items()], FEW)

@@ -25,7 +25,7 @@ from collections.abc import Iterable
 
 from kvnode.core.messages.events import Instant, NodeNumber, PeerClock
 from kvnode.core.ring.topology import Topology
-from kvproto.text.formatting import abridged
+from kvproto.text.formatting import FEW, listed
 
 NEWS_MS = 50
 """Clock skew is re-evaluated when a wall clock's offset changes by more than this many ms."""
@@ -159,7 +159,7 @@ class ClockSkews:
         names = [member.id for member in map(topology.by_number, others) if member is not None]
         return (
             f"{abs(ahead_ms) / 1_000:,.1f} s {'ahead of' if ahead_ms > 0 else 'behind'} "
-            f"{abridged(names or ['a former member'])}"
+            f"{listed(names or ['a former member'], FEW)}"
             f"{'' if right else ', and the nodes cannot determine which time is right'}"
         )
 

@@ -82,6 +82,7 @@ from kvnode.core.writes.operation import InvalidWrite
 from kvproto.formats.conditional import Action, ConditionalResult, Verdict, encode_result
 from kvproto.formats.reasons import Reason
 from kvproto.formats.reserved import is_lease_key
+from kvproto.policy.backoff import backoff
 
 BATCH_MAX = 128
 """The maximum number of operations on one key that one round decides."""
@@ -612,8 +613,9 @@ class KeyProposer:
         if round_.failures == 1:
             self.queues.start_soon(round_)
             return
-        longest = _BACKOFF_US << min(round_.failures - 2, _DOUBLINGS_MAX)
-        self.queues.enter(round_, Phase.WAITING, self._chance(round_) % longest)
+        chance, longest_us = self._chance(round_), _BACKOFF_US << _DOUBLINGS_MAX
+        wait_us = backoff(lambda _, top: chance % top, _BACKOFF_US, longest_us, round_.failures - 2)
+        self.queues.enter(round_, Phase.WAITING, int(wait_us))
 
     def _chance(self, round_: Round) -> int:
         """Return a pseudorandom number that differs between proposers and between phases."""

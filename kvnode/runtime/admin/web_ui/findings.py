@@ -31,7 +31,7 @@ from kvnode.runtime.admin.web_ui.snapshot import (
     OperationRates,
 )
 from kvnode.runtime.settings.toml import is_loopback
-from kvproto.text.formatting import abridged, count, listed, size
+from kvproto.text.formatting import FEW, count, listed, size
 
 _FAILING = 0.01
 """The fraction of failed operations above which the web UI reports a problem.
@@ -178,7 +178,7 @@ def _unreachable(cluster: ClusterSnapshot) -> Iterator[Finding]:
         yield Finding(Urgency.SOON, f"{member.id} is down", covered + todo)
     for member in cluster.members_in(SILENT):
         if (reach := cluster.seeing(member, "up")) and (cut := cluster.seeing(member, "down")):
-            what = f"{abridged(cut)} cannot reach {member.id}, although {abridged(reach)} can"
+            what = f"{listed(cut, FEW)} cannot reach {member.id}, although {listed(reach, FEW)} can"
             yield Finding(Urgency.SOON, what, _CHECK_NETWORK)
             continue
         todo = (

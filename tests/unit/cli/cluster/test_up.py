@@ -80,7 +80,7 @@ def test_a_second_up_starts_only_the_stopped_nodes(
     assert run("kill", "n2", "--data", data)[0] == 0
     status, out, _ = run(*up)
     assert (status, out.splitlines()[0]) == (
-        0, "n1, n3 are already running; starting only n2",
+        0, "n1 and n3 are already running; starting only n2",
     )  # fmt: skip
     after = LocalCluster.open(data).pids()
     assert (after["n1"], after["n3"]) == (before["n1"], before["n3"])

@@ -62,7 +62,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> Listed:
 
 
 def test_each_key_is_a_line_and_bytes_are_escaped(run: Run, fake: Listed) -> None:
-    assert run("keys", "user:", *SEEDS, "--keyspace", "carts") == (0, "a\nb\\n\n\\xff\n", "")
+    assert run("keys", "user:", *SEEDS, "--keyspace", "carts") == (0, "a\nb\\x0a\n\\xff\n", "")
     how = {"prefix": b"user:", "cursor": None, "r": None, "timeout": 30.0}
     assert fake.asked[1:3] == [("carts",), ("keys", how)]
 
@@ -75,7 +75,7 @@ def test_ls_list_and_scan_are_aliases_of_keys(run: Run, fake: Listed) -> None:
 def test_an_interrupted_scan_reports_its_progress_and_cursor(run: Run, fake: Listed) -> None:
     fake.ends_after = 2
     status, out, output = run("keys", *SEEDS, "--in", "room")
-    assert (status, out) == (130, "a\nb\\n\n")
+    assert (status, out) == (130, "a\nb\\x0a\n")
     assert "interrupted after 2 keys" in output
     assert "--cursor behind2" in output
     assert run("count", *SEEDS)[::2] == (130, "kvnode: interrupted after 2 keys\n")
@@ -84,7 +84,7 @@ def test_an_interrupted_scan_reports_its_progress_and_cursor(run: Run, fake: Lis
 def test_limit_ends_a_scan_and_prints_a_cursor_if_more_keys_may_exist(
     run: Run, fake: Listed
 ) -> None:
-    assert run("keys", *SEEDS, "--limit", "3") == (0, "a\nb\\n\n\\xff\n", "")
+    assert run("keys", *SEEDS, "--limit", "3") == (0, "a\nb\\x0a\n\\xff\n", "")
     status, out, output = run("keys", *SEEDS, "--limit", "1")
     assert (status, out) == (0, "a\n")
     assert "--cursor behind1" in output

@@ -32,7 +32,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> Ranged:
 
 
 def test_each_key_is_a_line_with_its_value(run: Run, fake: Ranged) -> None:
-    assert run("range", "room:7", *SEEDS) == (0, "a\t1\\n\n\\xff\t2\n", "")
+    assert run("range", "room:7", *SEEDS) == (0, "a\t1\\x0a\n\\xff\t2\n", "")
     how = {"reverse": False, "limit": None, "r": None, "timeout": 30.0}
     assert fake.asked[1:4] == [("default",), ("in", b"room:7"), (None, None, how)]
 

@@ -100,7 +100,7 @@ def test_one_column_of_a_table_is_stored_as_it_is():
     [({}, "key"), ({"key": "code"}, "code"), ({"key": "iata", "value": "town"}, "town")],
 )
 def test_a_missing_column_is_named_with_those_that_were_found(content, options, absent):
-    with pytest.raises(BadLine, match=rf"no column '{absent}' \(found: iata, name, city\)"):
+    with pytest.raises(BadLine, match=rf"no column '{absent}' \(found: iata, name and city\)"):
         read(content, **options)
 
 
@@ -108,7 +108,7 @@ def test_extra_columns_are_left_out_with_a_note():
     rows, notes = read_with_notes("id,key,value,expiry\n1,a,b,5\n")
 
     assert rows == [Row(b"a", b"b")]
-    assert "not imported: id, expiry" in notes
+    assert "not imported: id and expiry" in notes
 
 
 def test_the_prefix_goes_before_the_collection_of_a_row_that_has_one():

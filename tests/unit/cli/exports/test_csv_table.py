@@ -81,8 +81,11 @@ def test_column_names_match_in_any_order_case_and_spacing() -> None:
 @pytest.mark.parametrize(
     ("table", "why"),
     [
-        ("a,b\nc,d\n", "line 1: there is no column 'key' (found: a, b)"),
-        ("Prices, net\nid;eur\na;1,5\nb;2\n", "line 2: there is no column 'key' (found: id, eur)"),
+        ("a,b\nc,d\n", "line 1: there is no column 'key' (found: a and b)"),
+        (
+            "Prices, net\nid;eur\na;1,5\nb;2\n",
+            "line 2: there is no column 'key' (found: id and eur)",
+        ),
         ('""\n', "line 1: there is no column 'key' (found: none)"),
         ("\n" * 20 + "key,value\n", "line 1: the first 20 lines are blank"),
         ("key,value\na,b\nTotal: 1\n", "line 3: it has 1 cell, but the header has 2"),

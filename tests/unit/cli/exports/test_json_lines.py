@@ -43,7 +43,7 @@ def test_blank_lines_and_null_fields_are_ignored() -> None:
         ('[{"key": 1, "value": 1},]', "expected a JSON object"),
         ('{"key": "k", "value": NaN}', "NaN is not valid JSON"),
         ('{"key": "k", "value": 1, "value": 2}', "'value' twice"),
-        ('{"key": "k", "val": "5"}', "found: key, val"),
+        ('{"key": "k", "val": "5"}', "found: key and val"),
         ('{"count": 1, "rows": [{"key": 1}]}', "the rows are in 'rows'"),
     ],
     ids=lambda text: text[:40],

@@ -128,3 +128,15 @@ def test_the_file_stays_open():
     assert list(rows_of(file, Options(), Notes())) == ROWS
     gc.collect()
     assert not file.closed
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("lines_read", [0, 1, 3])
+def test_a_file_stays_open_without_a_warning_however_far_it_is_read(tmp_path, lines_read):
+    (path := tmp_path / "rows.csv").write_bytes(b"key,value\na,b\n")
+    with path.open("rb") as file:
+        _, lines = source.decode(file, None)
+        for _ in range(lines_read):
+            next(lines, None)
+        del lines
+        assert not file.closed

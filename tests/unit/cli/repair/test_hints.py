@@ -122,7 +122,7 @@ def test_wait_converged_reports_the_outstanding_work_on_timeout(run: Run) -> Non
     assert "not converged within 0.5 s" in output
     assert "no answer from n3" in output
     assert "n1 has undelivered hints: 200 for n2" in output
-    assert "2 partitions differ: 0 (n1 | n2), 1 (n1 | n2)" in output
+    assert "2 partitions differ: 0 (n1 | n2) and 1 (n1 | n2)" in output
 
 
 def test_convergence_progress_is_printed_periodically_in_a_pipe(

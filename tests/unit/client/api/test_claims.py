@@ -21,7 +21,7 @@ def numbered(count):
 @pytest.fixture
 def nodes(monkeypatch):
     made, rng = Registers(), Random(1)
-    monkeypatch.setattr(claim_cursors, "SystemRandom", lambda: rng)
+    monkeypatch.setattr(claim_cursors, "RANDOM", rng)
     for module in (claims, async_claims):
         monkeypatch.setattr(module, "monotonic", lambda: made.now)
     return made

@@ -179,7 +179,7 @@ def test_uncertain_says_once_that_the_write_may_have_been_applied(nodes, keys):
 
 def test_sequence_error_names_the_key_and_shows_the_value_shortened_and_escaped(keys):
     keys.put_if("orders", b"\x1b\n" + b"x" * 5000, absent=True)
-    with pytest.raises(InvalidRequest, match=r"'orders'.*'\\x1b\\nx{58}'\.\.\. \(5,002 bytes\)$"):
+    with pytest.raises(InvalidRequest, match=r"'orders'.*'\\x1b\\x0ax{58}'\.\.\. \(5,002 bytes\)$"):
         keys.next_number("orders")
     entries = keys.collection("shop")
     entries.put_if("n", b"text", absent=True)

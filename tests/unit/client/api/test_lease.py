@@ -37,7 +37,7 @@ UNCERTAIN = [
 @pytest.fixture
 def nodes(monkeypatch, rng):
     made = Registers()
-    monkeypatch.setattr(lease, "_random", rng)
+    monkeypatch.setattr(lease, "RANDOM", rng)
     monkeypatch.setattr(lease, "_now", lambda: made.now)
     monkeypatch.setattr(lease, "sleep", made.sleep)
     return made
@@ -386,7 +386,7 @@ def test_workers_that_take_the_lock_again_at_once_take_turns(monkeypatch, rng, w
 
     monkeypatch.setattr(async_lease, "async_sleep", sleep)
     monkeypatch.setattr(async_lease, "_now", lambda: nodes.now)
-    monkeypatch.setattr(async_lease, "_random", rng)
+    monkeypatch.setattr(async_lease, "RANDOM", rng)
 
     async def work():
         for _ in range(10):

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from random import Random
-
 import pytest
 
 from kvclient import errors
 from kvclient._routing import kinds
 from kvclient._routing.operation import ConnectionState, Operation
-from kvclient._routing.retry import Code, Refusal, backoff_s, error_at_deadline, error_now
-from kvclient.bounds import Bounds
+from kvclient._routing.retry import Code, Refusal, error_at_deadline, error_now
 from tests.support.fakes.cluster import Bench
 
 
@@ -98,14 +95,6 @@ def test_overload_fails_at_once_if_retry_after_is_past_the_deadline() -> None:
     found = verdict(put(), Code.OVERLOADED, 20_000)
     assert isinstance(found, errors.Overloaded)
     assert found.retry_after == 20.0
-
-
-def test_backoff_stays_under_a_doubling_cap() -> None:
-    rng, bounds = Random(1), Bounds()
-    for attempts, cap_ms in ((1, 5), (2, 10), (4, 40), (9, 200), (10_000, 200)):
-        waits = [backoff_s(attempts, rng, bounds) * 1000 for _ in range(200)]
-        assert min(waits) >= 0
-        assert cap_ms * 0.8 < max(waits) <= cap_ms
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from kvnode.core.ring.topology import PLANNED_EPOCH, NodeId, Topology
-from kvnode.runtime.peers.membership import Membership, listed
+from kvnode.runtime.peers.membership import Membership
 from tests.unit.core.builders import NEWEST, topology
 
 PLANNED = replace(topology(), epoch=PLANNED_EPOCH)
@@ -88,11 +88,3 @@ def test_outdated_topology_does_not_readmit_a_removed_node() -> None:
     node.membership.on_topology_received(replace(topology(3), epoch=2))
     assert node.membership.is_outside
     assert not node.begun
-
-
-def test_listed_joins_and_abbreviates_names() -> None:
-    assert listed(["n1"]) == "n1"
-    assert listed(["n1", "n2"]) == "n1 and n2"
-    names = [f"n{number}" for number in range(1, 21)]
-    assert listed(names[:8]) == "n1, n2, n3, n4, n5, n6, n7 and n8"
-    assert listed(names) == "n1, n2, n3, n4, n5, n6, n7 and 13 more"
