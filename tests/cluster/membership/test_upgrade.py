@@ -249,7 +249,7 @@ def assert_commands_are_isolated(nodes: Nodes, key: str) -> None:
 
 
 def test_both_commands_change_the_topology_before_and_during_an_upgrade(
-    released: Released, old: Tree
+    released: Released, old: Tree, tmp_path: Path
 ) -> None:
     nodes = released(4)
 
@@ -258,6 +258,8 @@ def test_both_commands_change_the_topology_before_and_during_an_upgrade(
 
     run(TODAY.client(nodes.seeds, "write", *LATEST.kinds))
     change(TODAY, "n1", "set n1 --weight 2 --yes")
+    for words in (f"backup {tmp_path}/backups", f"export --out {tmp_path}/all.jsonl", "status"):
+        change(TODAY, "n1", words)
     with working_client(nodes, old, "old"), working_client(nodes, TODAY, "new"):
         for name in ("n1", "n2"):
             upgrade(nodes, name)
