@@ -7,8 +7,8 @@ Integers are little-endian, and versions are sorted by timestamp and write id. A
 its number, because the writers' totals mean nothing in another cluster. The same state gives the
 same bytes on every replica, and `saved_versions` inverts `packed`. See docs/operate/backup.md.
 
-The records of typed keys have a prefix before their versions. It begins with a count of 0, so
-release 0.2.0 rejects them as damaged, and cannot mistake a header for a value.
+The records of typed keys have a prefix before their versions. It begins with a count of 0, which
+no other record has.
 
     header   00 'h' | the header (kvnode.core.versions.types.header) | the key's plain value, if any
     member   00 'm' | u64 expiry of its key in ms, or 0 | versions
