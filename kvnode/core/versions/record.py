@@ -310,9 +310,14 @@ def expiry_of(data: bytes) -> int:
     The result is DELETED for a tombstone, FOREVER without a TTL, and UNDECIDED for a record that
     must be decoded first because it has siblings or a typed value such as a counter.
     """
-    if data[1] != 1:
+    return expiry_in(metadata_of(data))
+
+
+def expiry_in(metadata: bytes) -> int:
+    """Return the same as `expiry_of`, given only the record's metadata."""
+    if metadata[1] != 1:
         return UNDECIDED
-    _, expires_ms, flags, tag = _STATE.unpack_from(data, metadata_end(data) - META.size)
+    _, expires_ms, flags, tag = _STATE.unpack_from(metadata, -_META_BYTES)
     return UNDECIDED if tag else DELETED if flags & TOMBSTONE else expires_ms or FOREVER
 
 

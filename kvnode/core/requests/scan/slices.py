@@ -39,7 +39,7 @@ from kvnode.core.keys import (
 )
 from kvnode.core.messages.events import NodeNumber, Outbox, Status
 from kvnode.core.messages.scans import KeyRange, SliceRequest, SliceResponse, refuse_slice
-from kvnode.core.replica.leaves import fingerprint, fingerprint_of_any, xor_of
+from kvnode.core.replica.leaves import fingerprint_of_any, metadata_fingerprint, xor_of
 from kvnode.core.replica.replica import Replica
 from kvnode.core.requests.hint_relay import HintRelay
 from kvnode.core.requests.latches.table import LatchTable
@@ -49,7 +49,7 @@ from kvnode.core.requests.scan.tree_check import TreeCheck, xor_of_records
 from kvnode.core.tasks.runner import Runner, TaskGroup
 from kvnode.core.tasks.steps import Sleep, Steps
 from kvnode.core.typed_keys import MEMBER_MARK
-from kvnode.core.versions.record import UNDECIDED, DamagedRecord, expiry_of, verify
+from kvnode.core.versions.record import UNDECIDED, DamagedRecord, expiry_in, metadata_of, verify
 
 _TOKEN_BYTES = 8
 _FREE_SKIPS = 4
@@ -224,15 +224,25 @@ _Sliced = tuple[Sequence[tuple[StorageKey, bytes]], tuple[int, ...], tuple[int, 
 def _sliced(pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, verifies: bool) -> _Sliced:
     """Return the matching keys with their records, their record hashes and their expiry times.
 
-    The records' checksums are verified if `verifies` is set.
+    The records' checksums are verified if `verifies` is set. For a damaged record, the expiry is
+    UNDECIDED, which makes the coordinator use a quorum read.
     """
-    every = cast("Sequence[tuple[StorageKey, bytes]]", pairs)
-    rows = [pair for pair in every if has_head(pair[0], span.head)]
+    head, rows = span.head, cast("Sequence[tuple[StorageKey, bytes]]", pairs)
+    rows = [pair for pair in rows if has_head(pair[0], head)]
     if span.is_plain:
         rows = [pair for pair in rows if is_plain(pair[0])]
-    found = [_state(key, data, verifies=verifies) for key, data in rows]
-    states, expiries = zip(*found, strict=True) if found else ((), ())
-    return rows, states, expiries
+    states, expiries = [], []
+    for key, data in rows:
+        try:
+            if verifies:
+                verify(key, data)
+            metadata = metadata_of(data)
+            state, expiry = metadata_fingerprint(key, metadata), expiry_in(metadata)
+        except (DamagedRecord, IndexError, struct.error):
+            state, expiry = fingerprint_of_any(key, b""), UNDECIDED
+        states.append(state)
+        expiries.append(expiry)
+    return rows, tuple(states), tuple(expiries)
 
 
 def _fitting(records: Sequence[bytes], max_bytes: int) -> int:
@@ -243,19 +253,6 @@ def _fitting(records: Sequence[bytes], max_bytes: int) -> int:
     """
     count = bisect_right(list(accumulate(map(len, records))), max_bytes)
     return count or int(max_bytes >= SLICE_BYTES)
-
-
-def _state(key: StorageKey, data: bytes, *, verifies: bool) -> tuple[int, int]:
-    """Return a record's hash and the expiry time of its value (see `expiry_of`).
-
-    For a damaged record, the expiry is UNDECIDED, which makes the coordinator use a quorum read.
-    """
-    try:
-        if verifies:
-            verify(key, data)
-        return fingerprint(key, data), expiry_of(data)
-    except (DamagedRecord, IndexError, struct.error):
-        return fingerprint_of_any(key, b""), UNDECIDED
 
 
 def _position_after(key: bytes, span: KeyRange) -> bytes:

@@ -78,6 +78,8 @@ def cleanup_due(state: CounterState) -> int | None:
     A counter with few writers is not folded, because that would save less than it costs.
     """
     times, writers = [], state.totals.of
+    if state.base is None and state.header is None and len(writers) < COUNTER_WRITERS_KEPT:
+        return None  # The usual case: the counter has only been incremented.
     if (at := state.sweep_due()) is not None:
         times.append(at)
     if (at := closable_at(state)) is not None:
