@@ -70,9 +70,9 @@ def apply_at_replica(
     key: StorageKey, mine: Single | None, theirs: Single, vote: bytes
 ) -> Single | None:
     """Return a replica's record after a coordinator's write, to which it adds `vote`."""
-    if is_touched(theirs.version.extension) or not (mine is None or replaces(theirs, mine)):
+    if (extension := theirs.version.extension) and is_touched(extension):
         return None
-    return with_votes(key, theirs, vote)
+    return with_votes(key, theirs, vote) if mine is None or replaces(theirs, mine) else None
 
 
 def apply_repair(key: StorageKey, mine: Single | None, theirs: Single) -> Single | None:

@@ -478,7 +478,7 @@ class RecordStore:
         if fingerprints is None:
             self.trees.note(key, old, new)
         else:
-            self.trees.change(key, *fingerprints)
+            self.trees.change(key, fingerprints[0], fingerprints[1])
         if not is_permanent:
             self.tombstones.note(key, old, new, batch)
         if self.journal.keyspaces:

@@ -720,11 +720,11 @@ class Replica(RecordStore):
         return True
 
     def _commit_single(self, key: StorageKey, old: Single | None, new: Single) -> None:
-        before = 0 if old is None else metadata_fingerprint(key, old.metadata)
-        self.commit(
-            key,
-            new.encoded,
-            fingerprints=(before, metadata_fingerprint(key, new.metadata)),
-            is_permanent=is_permanent(new.version) and (old is None or is_permanent(old.version)),
-        )
-        self.clock.observe(new.version.timestamp, self.wall_ms)
+        version, _, _, metadata, encoded = new
+        before, is_lasting = 0, is_permanent(version)
+        if old is not None:
+            before = metadata_fingerprint(key, old.metadata)
+            is_lasting = is_lasting and is_permanent(old.version)
+        after = metadata_fingerprint(key, metadata)
+        self.commit(key, encoded, fingerprints=(before, after), is_permanent=is_lasting)
+        self.clock.observe(version.timestamp, self.wall_ms)

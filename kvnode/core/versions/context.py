@@ -30,6 +30,7 @@ from kvnode.core.versions.record import decode_pairs, encode_pairs
 FORMAT = 1
 MAC_BYTES = 16
 _HEAD = struct.Struct("<BH")
+_HEAD_BYTES, _PAIR_BYTES = _HEAD.size, PAIR.size
 _NO_DOTS = _HEAD.pack(FORMAT, 0)
 
 
@@ -64,9 +65,8 @@ def open_context(cluster_key: bytes, key: StorageKey, data: bytes) -> Context:
     """
     if not data:
         return NOTHING_SEEN
-    pairs, rest = divmod(len(data) - _HEAD.size - MAC_BYTES, PAIR.size)
-    dots = int.from_bytes(data[1 : _HEAD.size], "little")
-    if pairs < dots or rest or data[0] != FORMAT:
+    pairs, rest = divmod(len(data) - _HEAD_BYTES - MAC_BYTES, _PAIR_BYTES)
+    if pairs < 0 or rest or data[0] != FORMAT or pairs < (dots := data[1] | data[2] << 8):
         raise ForgedContext("invalid context")
     if pairs > CONTEXT_ENTRIES_MAX:
         raise ForgedContext(
@@ -76,7 +76,7 @@ def open_context(cluster_key: bytes, key: StorageKey, data: bytes) -> Context:
     body = data[:-MAC_BYTES]
     if not compare_digest(_mac(cluster_key, key, body), data[-MAC_BYTES:]):
         raise WrongSignature("context was not given out by this cluster for this key")
-    return decode_pairs(data, _HEAD.size, pairs - dots, dots)
+    return decode_pairs(data, _HEAD_BYTES, pairs - dots, dots)
 
 
 def open_watermark(data: bytes) -> Mapping[int, int]:

@@ -34,7 +34,7 @@ import mmh3
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX, EXPIRES_MS_MAX, SIBLINGS_MAX, VOTES_MAX
 from kvnode.core.keys import StorageKey
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version, Vote
-from kvnode.core.versions.hlc import LOGICAL_BITS, Timestamp
+from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.versions.layout import (
     CHECKSUMMED,
     COMPRESSION_SHIFT,
@@ -70,6 +70,8 @@ _SINGLE_VERSION_AT = {
 # These are looked up once, because an attribute of a struct is slow.
 _pairs, _pack_pair, _unpack_last = PAIR.iter_unpack, PAIR.pack, LAST.unpack_from
 _HEAD_BYTES, _META_BYTES, _LAST_BYTES, _VOTE_BYTES = HEAD.size, META.size, LAST.size, VOTE.size
+_COPIED_BELOW = 4_096
+"""A smaller value is sliced faster than a view of it is made."""
 _VECTOR = slice(HEAD.size, -META.size)
 """The version vector within the metadata of a single-version record."""
 _NO_SINGLE_DOTS: frozenset[Dot] = frozenset()
@@ -89,7 +91,7 @@ def make_version(
     key: StorageKey,
     *,
     dot: Dot,
-    timestamp: Timestamp,
+    timestamp: int,
     write_id: bytes,
     value: bytes,
     expires_ms: int = 0,
@@ -255,7 +257,7 @@ def vector_of(data: bytes) -> bytes:
 
     The record's context must be a pure version vector, without individually listed writes.
     """
-    return data[HEAD.size : HEAD.size + 16 * (data[2] | data[3] << 8)]
+    return data[_HEAD_BYTES : _HEAD_BYTES + 16 * (data[2] | data[3] << 8)]
 
 
 def is_metadata_only(data: bytes) -> bool:
@@ -341,11 +343,11 @@ def encode_pairs(context: Context) -> bytes:
 
 def decode_pairs(data: bytes, start: int, entries: int, dots: int) -> Context:
     """Return the context that `encode_pairs` wrote at `start`."""
-    middle = start + PAIR.size * entries
+    middle = start + 16 * entries
     vector = dict(_pairs(data[start:middle]))
     if not dots:
         return _new(Context, (vector, _NO_SINGLE_DOTS))
-    listed = _pairs(data[middle : middle + PAIR.size * dots])
+    listed = _pairs(data[middle : middle + 16 * dots])
     return Context(vector, frozenset(starmap(Dot, listed)))
 
 
@@ -363,11 +365,12 @@ def _parse_single(
     _, _, _, _, _, length, _, _, extra, checksum, head_checksum, vote_count = fields
     payload = start + _VOTE_BYTES * vote_count
     metadata, votes = data[: at + _META_BYTES], data[start:payload]
+    rest = data if length < _COPIED_BELOW else memoryview(data)
     if is_verified or (
         vote_count <= VOTES_MAX
         and len(data) == payload + extra + length
         and _hash(key, metadata, votes) == head_checksum
-        and _hash(key, metadata[at:-8], memoryview(data)[payload:]) == checksum
+        and _hash(key, metadata[at:-8], rest[payload:]) == checksum
     ):
         return fields, metadata, votes, payload
     return None

@@ -6,7 +6,6 @@ import struct
 
 from kvnode.core.keys import StorageKey
 from kvnode.core.versions.dvvset import Dot, Record, Version
-from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.merge import put
 from kvnode.core.versions.record import make_version
 from kvnode.core.versions.types.base import EncodedState, ValueType
@@ -43,7 +42,7 @@ def state_version(
     return make_version(
         key,
         dot=dot,
-        timestamp=Timestamp(timestamp),
+        timestamp=timestamp,
         write_id=_DOT_AS_WRITE_ID.pack(*dot),
         value=state.value,
         is_tombstone=state.is_tombstone,

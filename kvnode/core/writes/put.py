@@ -110,7 +110,7 @@ class _Overwrite(Operation):
         return make_version(
             write.key,
             dot=dot,
-            timestamp=Timestamp(write.timestamp),
+            timestamp=write.timestamp,
             write_id=write.write_id,
             value=self.value,
             expires_ms=self.expires_ms,
@@ -140,7 +140,7 @@ class _Overwrite(Operation):
         return WriteOutcome(newer=max(newest_rival(state, change.version) for state in states))
 
     def _identity(self, write: ClientWrite) -> WriteIdentity:
-        return WriteIdentity(write.write_id, self.is_explicit)
+        return tuple.__new__(WriteIdentity, (write.write_id, self.is_explicit))
 
     def _reset_counter(self, write: ClientWrite, record: Record, site: Site) -> Change:
         count, is_complete = known_count(write, record)

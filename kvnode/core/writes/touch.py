@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from kvnode.core.base.codes import WriteKind
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version, join
-from kvnode.core.versions.hlc import Timestamp, timestamp
+from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.paxos_note import without_paxos_note
 from kvnode.core.versions.record import make_version
@@ -129,7 +129,7 @@ class Touch(Operation):
         return make_version(
             write.key,
             dot=dot,
-            timestamp=Timestamp(old.timestamp),
+            timestamp=old.timestamp,
             write_id=old.write_id,
             value=old.value,
             expires_ms=self.expires_ms,

@@ -229,10 +229,10 @@ class Validator:
             # after their manifest.
             is_lasting = expires_ms == NEVER or (not collection and is_part_key(key))
             operation.expires_ms = 0 if is_lasting else expires_ms  # type: ignore[misc]
-        return ClientWrite(
+        return tuple.__new__(ClientWrite, (  # The constructor takes twice as long.
             op_id, stored_key, keyspace, w or keyspace.w, deadline_us, seen, write_id, timestamp,
             operation, None, scope, moment,
-        )  # fmt: skip
+        ))  # fmt: skip
 
     def require_timely(self, began_ms: int, now_ms: int) -> None:
         """Refuse a member's write that began so long ago that the cleanup job may have passed it.

@@ -123,10 +123,10 @@ class WriteOp:
         """Return the requests to send to a node. They are the same for all replicas."""
         slot = self.acks.fallbacks.get(node, 0)
         return [
-            ReplicaWrite(
+            tuple.__new__(ReplicaWrite, (  # The constructor takes twice as long.
                 number, write.key, record, write.deadline_us, kind, index, slot,
                 write.moment.is_admitted,
-            )
+            ))
             for number, (write, (record, kind, index, _, _)) in enumerate(
                 zip(self.writes, self.applied, strict=True), self.id
             )

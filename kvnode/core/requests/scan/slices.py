@@ -49,7 +49,8 @@ from kvnode.core.requests.scan.tree_check import TreeCheck, xor_of_records
 from kvnode.core.tasks.runner import Runner, TaskGroup
 from kvnode.core.tasks.steps import Sleep, Steps
 from kvnode.core.typed_keys import MEMBER_MARK
-from kvnode.core.versions.record import UNDECIDED, DamagedRecord, expiry_in, metadata_of, verify
+from kvnode.core.versions.layout import metadata_end
+from kvnode.core.versions.record import UNDECIDED, DamagedRecord, expiry_in, verify
 
 _TOKEN_BYTES = 8
 _FREE_SKIPS = 4
@@ -228,7 +229,8 @@ def _sliced(pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, verifies: b
     UNDECIDED, which makes the coordinator use a quorum read.
     """
     head, rows = span.head, cast("Sequence[tuple[StorageKey, bytes]]", pairs)
-    rows = [pair for pair in rows if has_head(pair[0], head)]
+    if not (rows and _share_head(rows[0][0], rows[-1][0], head)):
+        rows = [pair for pair in rows if has_head(pair[0], head)]
     if span.is_plain:
         rows = [pair for pair in rows if is_plain(pair[0])]
     states, expiries = [], []
@@ -236,13 +238,19 @@ def _sliced(pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, verifies: b
         try:
             if verifies:
                 verify(key, data)
-            metadata = metadata_of(data)
+            metadata = data[: metadata_end(data)]
             state, expiry = metadata_fingerprint(key, metadata), expiry_in(metadata)
         except (DamagedRecord, IndexError, struct.error):
             state, expiry = fingerprint_of_any(key, b""), UNDECIDED
         states.append(state)
         expiries.append(expiry)
     return rows, tuple(states), tuple(expiries)
+
+
+def _share_head(first: bytes, last: bytes, head: bytes) -> bool:
+    """Return whether two keys, and so all keys between them, have one token and this head."""
+    prefix = first[:_TOKEN_BYTES] + head
+    return first.startswith(prefix) and last.startswith(prefix)
 
 
 def _fitting(records: Sequence[bytes], max_bytes: int) -> int:
