@@ -64,8 +64,8 @@ def _add_rates(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--only", type=_several(_word(CASES)), default=[*CASES], metavar=",".join(CASES)
     )
-    parser.add_argument("--rounds", type=_positive, default=7, metavar="N")
-    parser.add_argument("--seconds", type=float, default=1.0, help="duration of each measurement")
+    parser.add_argument("--rounds", type=_positive, default=21, metavar="N")
+    parser.add_argument("--seconds", type=float, default=0.5, help="duration of each measurement")
     _add_folder(parser)
 
 

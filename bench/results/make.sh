@@ -106,7 +106,7 @@ step job-backlogs job-backlogs -- --sizes 20
 step job-recovery job-recovery -- --tasks 5
 step single single --rounds 3 -- --keys 20 --rounds 1
 step web-calls web-calls --baseline "${BASELINE-}" -- --callers 4 --keys 8 --seconds 0.01 --rounds 1
-step rates rates "${BASELINE:-.}" --rounds 9 -- --only put-1,scan-1 --seconds 0.05 --rounds 1
+step rates rates "${BASELINE:-.}" -- --only put-1,scan-1 --seconds 0.05 --rounds 1
 step shop shop -- --callers 4 --processes 2 --seconds 1 --faults none kill
 step many run "${load[@]}" --workload put-many,get-many --in-flight 1 -- "${short[@]}"
 step failover failover --systems kvnode,etcd --rate 200 --seconds 10 --kill-after 2 --rounds 3 -- --seconds 2 --kill-after 1 --rounds 1

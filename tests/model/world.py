@@ -54,8 +54,6 @@ class World:
         redis: makes the calls of the Redis steps. Its clients are named after their nodes.
         may_be_behind: the nodes that may have missed a change of the topology.
         uncertain_writers: the node, keyspace and key of each uncertain Redis increment.
-        is_this_version: False for another version, which may have neither conditional writes nor
-            the Redis protocol.
         has_conditional_writes: the cluster has answered its first conditional call.
         follows_feeds: the step FollowFeeds has run.
         cache: the evicting keyspace, once the step UseCache has run.
@@ -114,7 +112,6 @@ class World:
         self.backup: dict[str, Snapshot] = {}
         self.typed_exports: dict[str, dict[bytes, TypedKey]] = {}
         self.typed_backup: dict[str, dict[bytes, TypedKey]] = {}
-        self.is_this_version = kvnode is None
         self.has_conditional_writes = False
         self.follows_feeds = False
         self.consumers = Consumers(self)

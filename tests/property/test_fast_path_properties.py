@@ -23,10 +23,10 @@ from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.layout import MASK
 from kvnode.core.versions.record import (
     decode,
-    decode_single,
     digest_of,
     encode,
     encode_pairs,
+    parse_single,
     visible_value,
 )
 from kvnode.core.writes.operation import Site
@@ -172,4 +172,4 @@ def test_single_version_is_not_read_if_any_bit_is_flipped(
     corrupt = bytearray(kept)
     corrupt[place % len(corrupt)] ^= 1 << bit
     assert visible_value(KEY, bytes(corrupt)) is None
-    assert decode_single(KEY, bytes(corrupt)) is None
+    assert parse_single(KEY, bytes(corrupt)) is None

@@ -16,27 +16,37 @@ from kvnode.core.versions.dvvset import (
     NOTHING_SEEN,
     Dot,
     Record,
+    Version,
     covers,
     covers_all,
     join,
     with_event,
 )
 from kvnode.core.versions.merge import replaces
-from kvnode.core.versions.record import Single, encode_single, encode_vote, with_votes
+from kvnode.core.versions.record import (
+    Encoded,
+    Single,
+    encode_single,
+    encode_vote,
+    merge_votes,
+    with_votes,
+)
 from kvnode.core.versions.touch_note import is_touched, renews
 from kvnode.core.writes.operation import ClientWrite
 
 
 def apply_at_coordinator(
-    write: ClientWrite, mine: Single | None, dot: Dot, vote: bytes, now_ms: int
-) -> Single | None:
-    """Return the coordinator's record after a client's write. `mine` is None for a new key.
+    write: ClientWrite, mine: Single | None, dot: Dot, votes: bytes, now_ms: int
+) -> tuple[Version, Encoded] | None:
+    """Return a client's version, and the coordinator's record with that version and these votes.
+
+    `mine` is None for a new key.
 
     Raises:
         InvalidWrite: The operation cannot be applied to this record.
     """
     operation = write.operation
-    old, context = (None, NOTHING_SEEN) if mine is None else (mine.version, mine.context)
+    old, context = (None, NOTHING_SEEN) if mine is None else (mine.version(), mine.context())
     if write.seen is not NOTHING_SEEN and not covers_all(context, write.seen):
         # The client gets the new record's context, which must cover what the client has seen. Only
         # a put or a delete may supersede those writes.
@@ -48,35 +58,34 @@ def apply_at_coordinator(
         return None
     if (version := operation.successor(write, old, dot, now_ms)) is None:
         return None
-    votes = vote if mine is None or operation.casts_vote else mine.votes
-    return encode_single(write.key, version, context, votes)
+    return version, encode_single(write.key, version, context, votes)
 
 
-def with_read(key: StorageKey, mine: Single, read: Record) -> Single | None:
-    """Merge the record that a read has returned, if that adds nothing but votes."""
-    if len(read.versions) != 1 or not covers_all(mine.context, read.context):
+def votes_after_read(mine: Single, read: Record) -> bytes | None:
+    """Return the local votes merged with those of a read, if the read adds nothing else."""
+    if len(read.versions) != 1 or not covers_all(mine.context(), read.context):
         return None
-    if mine.version != read.versions[0] and not _is_renewal(mine, read):
+    version, found = mine.version(), read.versions[0]
+    if version != found and (covers(read.context, version.dot) or not renews(version, found)):
         return None
-    return with_votes(key, mine, b"".join([encode_vote(vote.owner) for vote in read.votes]))
-
-
-def _is_renewal(mine: Single, read: Record) -> bool:
-    is_later = not covers(read.context, mine.version.dot)
-    return is_later and renews(mine.version, read.versions[0])
+    return merge_votes(mine.votes, b"".join([encode_vote(vote.owner) for vote in read.votes]))
 
 
 def apply_at_replica(
     key: StorageKey, mine: Single | None, theirs: Single, vote: bytes
-) -> Single | None:
+) -> Encoded | None:
     """Return a replica's record after a coordinator's write, to which it adds `vote`."""
-    if (extension := theirs.version.extension) and is_touched(extension):
+    if theirs.extension_bytes and is_touched(theirs.extension()):
         return None
-    return with_votes(key, theirs, vote) if mine is None or replaces(theirs, mine) else None
+    if mine is not None and not replaces(theirs, mine):
+        return None
+    votes = merge_votes(theirs.votes, vote)
+    return None if votes is None else with_votes(key, theirs, votes)
 
 
-def apply_repair(key: StorageKey, mine: Single | None, theirs: Single) -> Single | None:
+def apply_repair(key: StorageKey, mine: Single | None, theirs: Single) -> Encoded | None:
     """Return a replica's record after a repair that renews its version, as a touch does."""
-    if mine is None or not renews(theirs.version, mine.version) or not replaces(theirs, mine):
+    if mine is None or not renews(theirs.version(), mine.version()) or not replaces(theirs, mine):
         return None
-    return with_votes(key, theirs, mine.votes)
+    votes = merge_votes(theirs.votes, mine.votes)
+    return None if votes is None else with_votes(key, theirs, votes)

@@ -73,10 +73,10 @@ from kvnode.core.versions.record import (
     Encoded,
     Single,
     decode,
-    decode_single,
     encode,
     encode_vote,
     metadata_of,
+    parse_single,
 )
 from kvnode.core.versions.record_size import fits, measure
 from kvnode.core.versions.resolve import is_open
@@ -667,29 +667,33 @@ class Replica(RecordStore):
         if not self._may_take_fast_path(key):
             return None
         mine, partition = None, self._partition(key)
-        if (data := self._records[key]) and (mine := decode_single(key, data)) is None:
+        if (data := self._records[key]) and (mine := parse_single(key, data)) is None:
             return None
-        has_read = write.remote is not None or operation.requires_read
-        if has_read and (mine is None or (mine := self._with_read(write, mine)) is None):
+        if operation.casts_vote:
+            kind, votes = _WRITE, self._vote if write.remote is None else None
+        else:
+            kind, votes = _REPAIR, self._votes_after_read(write, mine)
+        if votes is None:
             return None
         dot = self._issuer.next(partition)
-        if (new := fast_path.apply_at_coordinator(write, mine, dot, self._vote, now_ms)) is None:
+        if (result := fast_path.apply_at_coordinator(write, mine, dot, votes, now_ms)) is None:
             return None
+        version, encoded = result
+        new = parse_single(key, encoded, True)
+        assert new is not None
         self.node_clock.add(partition, dot)
         self._issuer.spend(partition, dot)
-        self._commit_single(key, mine, new)
-        kind = _WRITE if operation.casts_vote else _REPAIR
-        return _new(AppliedWrite, (new.encoded, kind, 0, None, operation.number_in(new.version)))
+        self._commit_single(key, mine, new, encoded)
+        return _new(AppliedWrite, (encoded, kind, 0, None, operation.number_in(version)))
 
-    def _with_read(self, write: ClientWrite, mine: Single) -> Single | None:
-        """Merge the read that an operation requires, if it has found no new version."""
-        key, remote = write.key, write.remote
-        if remote is None or not write.operation.requires_read or self.reaped(key) is not None:
+    def _votes_after_read(self, write: ClientWrite, mine: Single | None) -> bytes | None:
+        """Return the votes that a touch keeps, if its read has found no new version."""
+        if mine is None or write.remote is None or self.reaped(write.key) is not None:
             return None
-        merged = fast_path.with_read(key, mine, remote.record)
-        if merged and self.node_clock.has_seen(self._partition(key), remote.record.versions[0].dot):
-            return merged
-        return None
+        read, partition = write.remote.record, self._partition(write.key)
+        votes = fast_path.votes_after_read(mine, read)
+        is_known = votes is not None and self.node_clock.has_seen(partition, read.versions[0].dot)
+        return votes if is_known else None
 
     def accept_single(self, request: ReplicaWrite, kind: WriteKind = _WRITE) -> bool:
         """Store a peer's write on the fast path, if the write supersedes the whole local record.
@@ -704,27 +708,29 @@ class Replica(RecordStore):
             return False
         if request.version or not self._may_take_fast_path(key):
             return False
-        if (data := self._records[key]) and (mine := decode_single(key, data)) is None:
+        if (data := self._records[key]) and (mine := parse_single(key, data)) is None:
             return False
-        if (theirs := decode_single(key, request.record)) is None:
+        if (theirs := parse_single(key, request.record)) is None:
             return False
         if request.kind != kind:
             new = fast_path.apply_repair(key, mine, theirs)
         else:  # A proposal gets no vote.
             new = fast_path.apply_at_replica(key, mine, theirs, b"" if kind else self._vote)
-        if new is None or self.clock.is_too_far(new.version.timestamp, self.wall_ms):
+        if new is None or self.clock.is_too_far(theirs.timestamp, self.wall_ms):
             return False
-        if not self.node_clock.add_new(self._partition(key), new.version.dot):
+        if not self.node_clock.add_new(self._partition(key), _new(Dot, theirs[:2])):
             return False
-        self._commit_single(key, mine, new)
+        self._commit_single(key, mine, theirs, new)
         return True
 
-    def _commit_single(self, key: StorageKey, old: Single | None, new: Single) -> None:
-        version, _, _, metadata, encoded = new
-        before, is_lasting = 0, is_permanent(version)
+    def _commit_single(
+        self, key: StorageKey, old: Single | None, new: Single, encoded: Encoded
+    ) -> None:
+        """Store `encoded`, which equals `new` apart from its votes."""
+        before, is_lasting = 0, is_permanent(new)
         if old is not None:
             before = metadata_fingerprint(key, old.metadata)
-            is_lasting = is_lasting and is_permanent(old.version)
-        after = metadata_fingerprint(key, metadata)
+            is_lasting = is_lasting and is_permanent(old)
+        after = metadata_fingerprint(key, new.metadata)
         self.commit(key, encoded, fingerprints=(before, after), is_permanent=is_lasting)
-        self.clock.observe(version.timestamp, self.wall_ms)
+        self.clock.observe(new.timestamp, self.wall_ms)

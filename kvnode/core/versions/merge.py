@@ -41,8 +41,10 @@ from kvnode.core.versions.fills import drop_invalidated
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.paxos_note import keep_highest_ballot
 from kvnode.core.versions.record import Single
-from kvnode.core.versions.touch_note import is_touched, keep_latest_touch, note_of, renews
+from kvnode.core.versions.touch_note import is_touched, keep_latest_touch, note_of
 from kvnode.core.versions.types.table import includes, is_convergent, supersede
+
+_new = tuple.__new__  # Builds a named tuple in half the time that its constructor takes.
 
 
 def sync(left: Record, right: Record) -> Record:
@@ -112,16 +114,14 @@ def is_overwritten(old: Version, timestamp: int, seen: Context, is_explicit: boo
 def replaces(theirs: Single, mine: Single) -> bool:
     """Return whether `sync` keeps only the version and the context of `theirs`.
 
-    False may also mean that only `sync` can decide.
+    If a touch has created that version, it must be a copy of the one in `mine`.
     """
-    new, old = theirs.version, mine.version
-    if covers(mine.context, new.dot) or not covers_all(theirs.context, mine.context):
+    held = mine.context()
+    if covers(held, _new(Dot, theirs[:2])) or not covers_all(theirs.context(), held):
         return False
-    if new.extension and is_touched(new.extension):
-        return renews(new, old)
-    if not (new.type_tag or old.type_tag):
-        return True
-    return new.type_tag == old.type_tag and includes(new, old)
+    if theirs.type_tag or mine.type_tag:
+        return theirs.type_tag == mine.type_tag and includes(theirs, mine)
+    return True
 
 
 def accept(mine: Record, theirs: Record, written: Dot) -> Record:

@@ -24,7 +24,6 @@ Invariants:
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
 from functools import lru_cache
 from itertools import starmap
 from typing import Any, NamedTuple, NewType
@@ -34,7 +33,7 @@ import mmh3
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX, EXPIRES_MS_MAX, SIBLINGS_MAX, VOTES_MAX
 from kvnode.core.keys import StorageKey
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version, Vote
-from kvnode.core.versions.hlc import LOGICAL_BITS
+from kvnode.core.versions.hlc import LOGICAL_BITS, Timestamp
 from kvnode.core.versions.layout import (
     CHECKSUMMED,
     COMPRESSION_SHIFT,
@@ -122,7 +121,8 @@ def encode(key: StorageKey, record: Record) -> Encoded:
     assert fits(record)
     context, versions, _ = record
     metadata = _encode_metadata(context, len(versions), b"".join(map(_encode_meta, versions)))
-    return _assemble(key, metadata, _encode_votes(record), versions)
+    payload = [part for version in versions for part in (version.extension, version.value)]
+    return _assemble(key, metadata, _encode_votes(record), *payload)
 
 
 def decode(key: StorageKey, data: bytes, *, is_verified: bool = False) -> Record:
@@ -132,10 +132,10 @@ def decode(key: StorageKey, data: bytes, *, is_verified: bool = False) -> Record
         DamagedRecord: A checksum, a length or the format is wrong.
     """
     try:
-        if (single := decode_single(key, data, is_verified=is_verified)) is None:
+        if (single := parse_single(key, data, is_verified)) is None:
             return _decode(key, data, is_verified=is_verified)
-        versions = (single.version,)
-        return _new(Record, (single.context, versions, _decode_votes(single.votes, versions)))
+        versions = (single.version(),)
+        return _new(Record, (single.context(), versions, _decode_votes(single.votes, versions)))
     except (struct.error, IndexError) as exc:
         raise DamagedRecord(f"record of {len(data)} bytes is cut short") from exc
 
@@ -146,7 +146,7 @@ def verify(key: StorageKey, data: bytes) -> None:
     Raises:
         DamagedRecord: A checksum, a length or the format is wrong.
     """
-    if _parse_single(key, data) is not None:
+    if parse_single(key, data) is not None:
         return
     try:
         _, start, count, _, votes_end = _check_head(key, data)
@@ -190,55 +190,95 @@ def visible_value(key: StorageKey, data: bytes) -> VisibleValue | None:
     Returns None if the record is corrupt, holds a typed value such as a counter, has siblings, or
     has a context that is not a pure version vector.
     """
-    if (parsed := _parse_single(key, data)) is None:
+    if (single := parse_single(key, data)) is None:
         return None
-    (_, _, stamp, _, expires_ms, _, flags, tag, extra, _, _, _), metadata, _, payload = parsed
+    _, _, stamp, _, expires_ms, _, flags, tag, extra, _, _, _, metadata, _, payload, _ = single
     if tag:
         return None
-    value, vector = data[payload + extra :], metadata[_VECTOR]
-    digest = _digest(metadata, _DIGEST_SEED) & MASK
-    return _new(VisibleValue, (value, stamp, expires_ms, flags & TOMBSTONE != 0, vector, digest))
+    value, digest = data[payload + extra :], _digest(metadata, _DIGEST_SEED) & MASK
+    is_tombstone = flags & TOMBSTONE != 0
+    return _new(VisibleValue, (value, stamp, expires_ms, is_tombstone, metadata[_VECTOR], digest))
 
 
 class Single(NamedTuple):
-    """A record that has one version and no single dots, as nearly all records do.
+    """A parsed record that has one version and no single dots, as nearly all records do.
 
-    It keeps its encoding, so a write can replace it with little decoding and encoding.
+    Its value is not copied, and its version and context are built only on demand.
     """
 
-    version: Version
-    context: Context
-    votes: bytes
-    """The encoded votes."""
+    actor: int
+    counter: int
+    timestamp: Timestamp
+    write_id: bytes
+    expires_ms: int
+    value_bytes: int
+    flags: int
+    type_tag: int
+    extension_bytes: int
+    checksum: int
+    head_checksum: int
+    vote_count: int
+    """This is the last of the fields of LAST."""
     metadata: bytes
+    votes: bytes
+    payload: int
+    """The offset of the extension and the value."""
     encoded: Encoded
 
+    def version(self) -> Version:
+        """Decode the record's version."""
+        return _decode_version(self[:10], self.encoded, self.payload)
 
-def decode_single(key: StorageKey, data: bytes, *, is_verified: bool = False) -> Single | None:
-    """Decode a single-version record. Return None for any other, and for a damaged one."""
-    if (parsed := _parse_single(key, data, is_verified)) is None:
+    def context(self) -> Context:
+        """Decode the record's causal context."""
+        return _new(Context, (dict(_pairs(self.metadata[_VECTOR])), _NO_SINGLE_DOTS))
+
+    def extension(self) -> bytes:
+        """Return the `extension` field of the record's version."""
+        return self.encoded[self.payload : self.payload + self.extension_bytes]
+
+    def value(self) -> bytes:
+        """Return the value of the record's version."""
+        return self.encoded[self.payload + self.extension_bytes :]
+
+
+def parse_single(key: StorageKey, data: bytes, is_verified: bool = False) -> Single | None:
+    """Parse and verify a single-version record. Return None for any other, or a damaged one."""
+    at = _SINGLE_VERSION_AT.get(data[:_HEAD_BYTES])
+    if at is None or len(data) < (start := at + _LAST_BYTES):
         return None
-    fields, metadata, votes, payload = parsed
-    context = _new(Context, (dict(_pairs(metadata[_VECTOR])), _NO_SINGLE_DOTS))
-    return _new(Single, (_decode_version(fields, data, payload), context, votes, metadata, data))
+    fields = _unpack_last(data, at)
+    _, _, _, _, _, length, _, _, extra, checksum, head_checksum, vote_count = fields
+    payload = start + _VOTE_BYTES * vote_count
+    metadata, votes = data[: at + _META_BYTES], data[start:payload]
+    rest = data if length < _COPIED_BELOW else memoryview(data)
+    if is_verified or (
+        vote_count <= VOTES_MAX
+        and len(data) == payload + extra + length
+        and _hash(key, metadata, votes) == head_checksum
+        and _hash(key, metadata[at:-8], rest[payload:]) == checksum
+    ):
+        return _new(Single, fields + (metadata, votes, payload, data))  # noqa: RUF005 (faster)
+    return None
 
 
-def encode_single(key: StorageKey, version: Version, context: Context, votes: bytes) -> Single:
-    """Build a single-version record. The context must be within its limit, and list no dots."""
+def encode_single(key: StorageKey, version: Version, context: Context, votes: bytes) -> Encoded:
+    """Encode a single-version record. The context must be within its limit, and list no dots."""
     metadata = _encode_metadata(context, 1, _encode_meta(version))
-    encoded = _assemble(key, metadata, votes, (version,))
-    return _new(Single, (version, context, votes, metadata, encoded))
+    return _assemble(key, metadata, votes, version.extension, version.value)
 
 
-def with_votes(key: StorageKey, single: Single, votes: bytes) -> Single | None:
-    """Return a single-version record with further encoded votes, or None if they are too many."""
-    version, context, held, metadata, _ = single
-    if (votes := _union(held, votes)) == held:
-        return single
-    if len(votes) > VOTES_MAX * _VOTE_BYTES:
-        return None
-    encoded = _assemble(key, metadata, votes, (version,))
-    return _new(Single, (version, context, votes, metadata, encoded))
+def with_votes(key: StorageKey, single: Single, votes: bytes) -> Encoded:
+    """Encode a single-version record with other votes."""
+    rest = single.encoded if single.value_bytes < _COPIED_BELOW else memoryview(single.encoded)
+    return _assemble(key, single.metadata, votes, rest[single.payload :])
+
+
+@lru_cache(maxsize=1_024)  # A cluster has few combinations of replicas.
+def merge_votes(left: bytes, right: bytes) -> bytes | None:
+    """Return the union of two lists of encoded votes, or None if it exceeds the limit."""
+    votes = sorted({*VOTE.iter_unpack(left + right)})
+    return b"".join(starmap(VOTE.pack, votes)) if len(votes) <= VOTES_MAX else None
 
 
 def encode_vote(owner: int) -> bytes:
@@ -351,31 +391,6 @@ def decode_pairs(data: bytes, start: int, entries: int, dots: int) -> Context:
     return Context(vector, frozenset(starmap(Dot, listed)))
 
 
-def _parse_single(
-    key: StorageKey, data: bytes, is_verified: bool = False
-) -> tuple[tuple[Any, ...], bytes, bytes, int] | None:
-    """Parse and verify a single-version record. Return None for any other, or a damaged one.
-
-    The result has the fields of LAST, the metadata, the encoded votes and the payload's offset.
-    """
-    at = _SINGLE_VERSION_AT.get(data[:_HEAD_BYTES])
-    if at is None or len(data) < (start := at + _LAST_BYTES):
-        return None
-    fields = _unpack_last(data, at)
-    _, _, _, _, _, length, _, _, extra, checksum, head_checksum, vote_count = fields
-    payload = start + _VOTE_BYTES * vote_count
-    metadata, votes = data[: at + _META_BYTES], data[start:payload]
-    rest = data if length < _COPIED_BELOW else memoryview(data)
-    if is_verified or (
-        vote_count <= VOTES_MAX
-        and len(data) == payload + extra + length
-        and _hash(key, metadata, votes) == head_checksum
-        and _hash(key, metadata[at:-8], rest[payload:]) == checksum
-    ):
-        return fields, metadata, votes, payload
-    return None
-
-
 def _decode(key: StorageKey, data: bytes, *, is_verified: bool) -> Record:
     head = _read_head(data) if is_verified else _check_head(key, data)
     (_, _, entries, dots), start, count, vote_count, votes_end = head
@@ -430,15 +445,14 @@ def _check_payload(key: StorageKey, data: bytes, start: int, count: int, payload
 def _decode_versions(data: bytes, start: int, count: int, payload: int) -> tuple[Version, ...]:
     versions = []
     for offset in range(start, start + count * META.size, META.size):
-        # LAST also unpacks the bytes that follow, which are ignored.
-        versions.append(version := _decode_version(LAST.unpack_from(data, offset), data, payload))
+        versions.append(version := _decode_version(META.unpack_from(data, offset), data, payload))
         payload += len(version.extension) + len(version.value)
     return tuple(versions)
 
 
 def _decode_version(fields: tuple[Any, ...], data: bytes, payload: int) -> Version:
-    """Build a version from the fields of LAST, and from its payload at an offset in `data`."""
-    actor, counter, stamp, write_id, expires_ms, length, flags, tag, extra, checksum, _, _ = fields
+    """Build a version from the fields of META, and from its payload at an offset in `data`."""
+    actor, counter, stamp, write_id, expires_ms, length, flags, tag, extra, checksum = fields
     value = payload + extra
     return _new(
         Version,
@@ -475,21 +489,12 @@ def _encode_votes(record: Record) -> bytes:
     return b"".join([VOTE.pack(owner, index[dot]) for owner, dot in record.votes])
 
 
-@lru_cache(maxsize=1_024)  # A cluster has few combinations of replicas.
-def _union(left: bytes, right: bytes) -> bytes:
-    """Merge two lists of encoded votes."""
-    return b"".join(starmap(VOTE.pack, sorted({*VOTE.iter_unpack(left + right)})))
-
-
 def _assemble(
-    key: StorageKey, metadata: bytes, votes: bytes, versions: Sequence[Version]
+    key: StorageKey, metadata: bytes, votes: bytes, *payload: bytes | memoryview
 ) -> Encoded:
     """Join the parts of a record, and add the head checksum."""
     tail = VOTE_HEAD.pack(_hash(key, metadata, votes), len(votes) // _VOTE_BYTES)
-    parts = [metadata, tail, votes]
-    for version in versions:
-        parts += version.extension, version.value
-    return b"".join(parts)  # type: ignore[return-value]
+    return b"".join((metadata, tail, votes, *payload))  # type: ignore[return-value]
 
 
 def _hash(key: StorageKey, head: bytes, rest: bytes | memoryview) -> int:

@@ -153,7 +153,9 @@ class Operation:
     is_plain: ClassVar[bool] = False
     """Whether the operation is a put or a delete, which skips the routing rules of the others."""
     casts_vote: ClassVar[bool] = True
-    """Whether the version from `successor` is a new write. If not, it keeps the old one's votes."""
+    """Whether the version from `successor` is a new write. If not, it keeps the votes of the old
+    one, and `requires_read` must be set.
+    """
     requires_replica: ClassVar[bool] = False
     """Whether only a replica may coordinate the operation, and never a fallback node."""
     requires_read: ClassVar[bool] = False

@@ -28,7 +28,7 @@ class UseCache(Step):
                 **level,
             )
 
-        if world.is_this_version and world.cache is None:
+        if world.cache is None:
             change_topology(world, "admin", create, kvclient.InvalidRequest)
             wait_until_known(world)
             world.cache = Cache(world)

@@ -36,8 +36,6 @@ def _draw_key(rng, layout, keys):
 def begin_conditional(world, place, keys, *, is_exclusive=False):
     """Return whether the model can predict conditional calls on these keys now."""
     layout, model = world.layout, world.model
-    if not world.is_this_version:
-        return False
     if not world.has_conditional_writes:
         # The cluster's first conditional call needs every member, and changes the topology.
         if layout.impaired or layout.is_moving or layout.claim:
@@ -399,7 +397,7 @@ class ConditionalAsUser(KeyStep):
         roles = ("read",) if self.action == "get_latest" else ("read", "write")
         if all(allows(rights, role, self.keyspace, name) for role in roles):
             self._as_step().run(world)
-        elif world.is_this_version:
+        else:
             try:
                 result, _ = world.caller.read(self.client, self.place, self._call)
             except kvclient.PermissionDenied:

@@ -10,4 +10,4 @@ class FollowFeeds(Step):
     """From now on, each convergence gives every keyspace a consumer, and compares its view."""
 
     def run(self, world):
-        world.follows_feeds = world.is_this_version
+        world.follows_feeds = True

@@ -60,8 +60,6 @@ class RedisStep(Step):
         return layout.can_agree and (exists if self.is_read else layout.is_writable(self.keyspace))
 
     def run(self, world):
-        if not world.is_this_version:
-            return
         layout = world.layout
         nodes = [each for each in layout.members if each not in (*layout.impaired, layout.leaving)]
         node = nodes[self.via % len(nodes)]

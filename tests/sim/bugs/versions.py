@@ -235,9 +235,9 @@ def _touch_replaces_concurrent_write() -> Sequence[Place]:
     """A replica's fast path accepts a touch whose coordinator has not seen the stored version."""
     apply = fast_path.apply_repair
 
-    def broken(key: StorageKey, mine: Single | None, theirs: Single) -> Single | None:
-        is_touch = mine is not None and is_touched(theirs.version.extension)
-        is_concurrent = is_touch and not covers_all(theirs.context, mine.context)
-        return theirs if is_concurrent else apply(key, mine, theirs)
+    def broken(key: StorageKey, mine: Single | None, theirs: Single) -> bytes | None:
+        is_touch = mine is not None and is_touched(theirs.extension())
+        is_concurrent = is_touch and not covers_all(theirs.context(), mine.context())
+        return theirs.encoded if is_concurrent else apply(key, mine, theirs)
 
     return [(fast_path, "apply_repair", broken)]

@@ -13,7 +13,7 @@ from kvnode.core.replica.tombstones import due_time
 from kvnode.core.versions.duplicates import drop_duplicates
 from kvnode.core.versions.dvvset import EMPTY, Vote, with_vote
 from kvnode.core.versions.merge import accept, sync
-from kvnode.core.versions.record import decode, decode_single, encode, encode_vote
+from kvnode.core.versions.record import decode, encode, encode_vote, parse_single
 from kvnode.core.versions.types.table import is_permanent, visible
 from kvnode.core.writes.operation import Site
 
@@ -21,26 +21,27 @@ from kvnode.core.writes.operation import Site
 def fast_write(write, stored, dot, voter, now_ms=0):
     """Return the record that the fast path computes for a put or an increment, or None."""
     key, operation = write.key, write.operation
-    mine = decode_single(key, stored) if stored else None
+    mine = parse_single(key, stored) if stored else None
     if stored and mine is None:
         return None
     found = fast_path.apply_at_coordinator(write, mine, dot, encode_vote(voter), now_ms)
     if found is None:
         return None
+    version, encoded = found
     old = decode(key, stored) if stored else EMPTY
     assert operation.earlier_attempt(write, old) is None
     assert not operation.should_read(write, old, now_ms)
     change = operation.apply(write, old, Site(dot, now_ms, 1 << 64, holds_all=True))
     newer, _, number = operation.outcome(write, change, [change.record], now_ms)
-    assert (newer, number) == (0, operation.number_in(found.version))
-    return _compared(found, key, with_vote(change.record, Vote(voter, dot)))
+    assert (newer, number) == (0, operation.number_in(version))
+    return _compared(encoded, key, with_vote(change.record, Vote(voter, dot)))
 
 
 def fast_accept(key, stored, sent, voter):
     """Return the record that the fast path computes for a replicated write, or None. A repair has
     no `voter`.
     """
-    held, received = decode_single(key, stored) if stored else None, decode_single(key, sent)
+    held, received = parse_single(key, stored) if stored else None, parse_single(key, sent)
     if received is None or (stored and held is None):
         return None
     if voter is None:
@@ -60,8 +61,8 @@ def fast_accept(key, stored, sent, voter):
 
 def _compared(found, key, expected):
     data = encode(key, expected)
-    assert found == decode_single(key, data)
-    if is_permanent(found.version):
+    assert found == data
+    if is_permanent(parse_single(key, data)):
         assert due_time(key, data) is None
         assert not visible(expected, 0)[0].expires_ms
     return data

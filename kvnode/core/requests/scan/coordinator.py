@@ -92,7 +92,7 @@ from kvnode.core.ring.quorums import Quorum, Scope, are_met, read_quorums
 from kvnode.core.ring.topology import Consistency
 from kvnode.core.versions.context import sign_context, sign_vector
 from kvnode.core.versions.dvvset import NOTHING_SEEN
-from kvnode.core.versions.record import DamagedRecord, decode, visible_value
+from kvnode.core.versions.record import DamagedRecord, decode, parse_single, vector_of
 from kvproto.formats.reasons import Reason
 from kvproto.formats.replica_answers import PENDING, UNREACHED
 
@@ -543,20 +543,21 @@ class ScanCoordinator:
         for response in responses:
             records.update(zip(response.keys, response.records, strict=False))
         rows: dict[StorageKey, ListedKey | None] = dict.fromkeys(keys)
+        is_bare = request.is_bare
         for key in compress(keys, keys.values()):
             record = records.get(key, b"")
-            if (found := visible_value(key, record)) is None:
+            if (found := parse_single(key, record)) is None or found.type_tag:
                 rows[key] = self._decoded_item(key, record)
                 continue
-            context = b"" if request.is_bare else sign_vector(self._cluster_key, key, found.vector)
-            item = key, found.value, context, found.timestamp, found.expires_ms, 0, None
+            context = b"" if is_bare else sign_vector(self._cluster_key, key, vector_of(record))
+            item = key, found.value(), context, found.timestamp, found.expires_ms, 0, None
             rows[key] = _new(ListedKey, item)
         return rows
 
     def _decoded_item(self, key: StorageKey, record: bytes) -> ListedKey | None:
         """Return a key's scan result by fully decoding its record.
 
-        This is the slow path for records that `visible_value` cannot handle, such as those whose
+        This is the slow path for records that `parse_single` cannot handle, such as those whose
         causal context is not a plain version vector. Returns None if the record is missing or
         damaged, and so needs a quorum read.
         """

@@ -9,7 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from kvnode.core.versions.dvvset import Dot, Record, Version, assemble
+from kvnode.core.versions.layout import TOMBSTONE
 from kvnode.core.versions.paxos_note import is_proposal, paxos_note_of
+from kvnode.core.versions.record import Single
 from kvnode.core.versions.types.base import CleanupRule, Crdt, EncodedState, ValueType
 from kvnode.core.versions.types.blob import BLOB
 from kvnode.core.versions.types.counter import COUNTER
@@ -47,22 +49,20 @@ def is_convergent(version: Version) -> bool:
     return TYPES.get(version.type_tag, BLOB).is_convergent
 
 
-def includes(version: Version, other: Version) -> bool:
-    """Return whether a CRDT's version has all of the state of another of its type, and more."""
-    crdt = _CRDTS.get(version.type_tag)
-    if crdt is None or version.value == other.value:
+def includes(record: Single, other: Single) -> bool:
+    """Return whether a CRDT's record has all of the state of another of its type, and more."""
+    crdt, state, older = _CRDTS.get(record.type_tag), record.value(), other.value()
+    if crdt is None or state == older:
         return False
-    return crdt.dominates(crdt.decode(version.value), crdt.decode(other.value))
+    return crdt.dominates(crdt.decode(state), crdt.decode(older))
 
 
-def is_permanent(version: Version) -> bool:
-    """Return whether a record with only this version certainly neither expires, nor will be purged
-    or cleaned up.
-    """
-    if version.is_tombstone or version.expires_ms:
+def is_permanent(record: Single) -> bool:
+    """Return whether a record certainly neither expires, nor will be purged or cleaned up."""
+    if record.expires_ms or record.flags & TOMBSTONE:
         return False
-    tag = version.type_tag
-    return not tag or (tag == COUNTER.tag and is_lasting(COUNTER.decode(version.value)))
+    tag = record.type_tag
+    return not tag or (tag == COUNTER.tag and is_lasting(COUNTER.decode(record.value())))
 
 
 def visible(record: Record, now_ms: int) -> tuple[Version, ...]:
