@@ -66,7 +66,7 @@ class Fetch(NamedTuple):
     with_traces: bool = False
     """Whether to read the keys' traces too (kvnode.core.replica.tombstones)."""
     incoming: Sequence[bytes] = ()
-    """The records that will be merged into the keys, so that large ones are checked in advance."""
+    """The records that will be merged into the keys, so that large ones are written in advance."""
 
 
 class Sleep(NamedTuple):

@@ -23,7 +23,6 @@ from functools import partial
 from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages.events import ClientOps, Event, PeerRequests
-from kvnode.core.replica.hints import split_hint_key
 from kvnode.core.turns.backlog import Plan
 from kvnode.core.turns.event_split import split
 from kvnode.runtime.clock import Clock
@@ -108,17 +107,19 @@ class ColdReads:
         loaded.
         """
         needs = self._plan([event])
-        # A write that is stored only as a hint needs no record, but waits behind the same reads.
-        keys = needs.records or [split_hint_key(needs.hints[0])[1]]
-        self.readers.waiting += len(keys)
+        waiting = len(needs.records) or 1  # A write that is stored only as a hint needs no record.
+        self.readers.waiting += waiting
 
         def read() -> None:
-            self.readers.waiting -= len(keys)
+            self.readers.waiting -= waiting
             if self.readers.is_closed:
                 return
-            # Read even cached records in a reader thread, because a large one would stall the main
-            # loop.
-            self.readers.warm(keys, partial(self._submit, [event]))
+            if needs.records:
+                # Read even cached records in a reader thread, because a large one would stall the
+                # main loop.
+                self.readers.warm(needs.records, partial(self._submit, [event]))
+            else:
+                self._submit([event])
 
         self._staging.begin(ends_of(event, needs), read)
 

@@ -12,7 +12,6 @@ import pytest
 from kvnode.core.base.batch import Family
 from kvnode.core.constants import WARM_KEY_BYTES_MAX, WARM_KEYS, WARM_STEP
 from kvnode.lifecycle.warm_start import WarmStart
-from kvnode.storage.port import OnRead
 from tests.support.fakes.faulty_engine import FaultyEngine
 
 
@@ -26,7 +25,7 @@ class Noting(FaultyEngine):
         self.last = b""
         """The key whose preloading sets `done`."""
 
-    def warm(self, family: Family, keys: Sequence[bytes], on_read: OnRead | None = None) -> None:
+    def warm(self, family: Family, keys: Sequence[bytes]) -> None:
         self.warmed += keys
         if self.last in keys:
             self.done.set()

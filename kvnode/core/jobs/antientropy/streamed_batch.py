@@ -20,7 +20,7 @@ from kvnode.core.versions.record import Encoded
 _HELD_MAX = 32
 """If the range holds this many records or traces, every key is looked up."""
 _SMALL_BYTES = 16 << 10
-"""The key of a larger record is always looked up, because reader threads then verify the record."""
+"""The key of a larger record is always looked up, so that the runtime can stage a large value."""
 
 
 def store_batch(

@@ -14,6 +14,7 @@ from kvnode.core.versions.dvvset import EMPTY, Dot
 from kvnode.core.versions.record import encode
 from kvnode.core.versions.types.counter import COUNTER, CounterBase, CounterState, WriterTotal
 from kvnode.core.versions.types.header import Header
+from kvnode.core.versions.types.sketch import REGISTERS, SKETCH, SketchState
 from kvnode.core.writes.crdt import with_state
 from kvnode.core.writes.operation import Site
 from tests.support.core.fast_writes import fast_accept, fast_write
@@ -44,9 +45,9 @@ def changed(state, chance, steps):
     return state
 
 
-def stored(key, state, counter):
+def stored(key, state, counter, crdt=COUNTER):
     site = Site(Dot(1, counter), WALL_MS, 1 << 64, holds_all=True)
-    return encode(key, with_state(key, EMPTY, COUNTER, COUNTER.encoded(state), 5, site).record)
+    return encode(key, with_state(key, EMPTY, crdt, crdt.encoded(state), 5, site).record)
 
 
 @pytest.mark.parametrize("key", [KEY, FIELD], ids=["key", "field"])
@@ -65,3 +66,14 @@ def test_coordinator_and_replica_store_what_the_general_path_would(key):
         sent = stored(key, changed(common, chance, chance.randrange(3)), 2)
         is_fast["replica", bool(fast_accept(key, held, sent, 2))] += 1
     assert len(is_fast) == 4 and min(is_fast.values()) > 50
+
+
+@pytest.mark.parametrize(
+    ("registers", "is_replaced"), [(b"\1\2", True), (b"\1\1", False), (b"\0\2", False)]
+)
+def test_replica_replaces_a_sketch_only_by_one_that_includes_more(registers, is_replaced):
+    held, sent = (
+        stored(KEY, SketchState(0, {1: each.ljust(REGISTERS, b"\0")}), counter, SKETCH)
+        for counter, each in enumerate((b"\1\1", registers), 1)
+    )
+    assert (fast_accept(KEY, held, sent, 2) is not None) == is_replaced
