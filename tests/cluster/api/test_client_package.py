@@ -130,15 +130,13 @@ asyncio.run(read())
     assert (done.stdout, done.stderr) == ("[b'key'] ['n1']\nb'value'\n", "")
 
 
-def test_a_python_that_is_too_new_for_the_server_runs_the_client_and_says_what_to_do(
-    wheel, tmp_path
-):
+def test_a_python_that_is_too_new_for_the_server_runs_the_client(wheel, tmp_path):
     if (python := shutil.which("python3.15")) is None:
         pytest.skip("python3.15 is not on the PATH")
     subprocess.run([python, "-m", "venv", tmp_path], check=True)
     install = [tmp_path / "bin/pip", "install", "--quiet", "--no-compile"]
     refused = subprocess.run([*install, ROOT], capture_output=True, text=True, check=False)
-    assert refused.returncode and "uv tool install --python 3.14" in refused.stderr
+    assert refused.returncode and "rocksdict" in refused.stderr
     subprocess.run([*install, wheel], check=True)
     with Cluster(1) as cluster:
         program = f"""

@@ -14,6 +14,8 @@ REMOVED_ARGUMENTS = {
     for name in ("key_bytes", "keyspace_bytes", "value_bytes", "timeout_s", "ttl_s")
 }
 """The deliberate removals, each of which the changelog lists with its upgrade step."""
+REMOVED_OBJECTS = {"kvclient.testing.call_faults.calls.shown"}
+"""Helper functions that the manual has never offered."""
 
 
 def load(tree):
@@ -22,6 +24,8 @@ def load(tree):
 
 
 def is_deliberate(change):
+    if change.kind is griffe.BreakageKind.OBJECT_REMOVED:
+        return change.obj.path in REMOVED_OBJECTS
     is_removal = change.kind is griffe.BreakageKind.PARAMETER_REMOVED
     return is_removal and (change.obj.path, change.old_value.name) in REMOVED_ARGUMENTS
 

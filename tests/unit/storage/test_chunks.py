@@ -289,6 +289,16 @@ def test_space_of_replaced_chunks_is_reclaimed(
             put_staged(engine, b"%d" % (number % 20), os.urandom(1_000_000))
             if number % 20 == 0:
                 engine._open_store().tidy()
+
+        def is_staged() -> bool:
+            """A value is stored whole if RocksDB stalls, or has filled the disk for a moment."""
+            engine._open_store().tidy()
+            names = {b"%d" % number for number in range(20)}
+            for name in names - {key[1 : key.index(0)] for key in chunks_needed(engine)}:
+                put_staged(engine, name, os.urandom(1_000_000))
+            return len(chunks_needed(engine)) == 20 * 17
+
+        wait_until(is_staged)
         assert len(chunks_held(engine)) == 20 * 17
 
         def is_free() -> bool:

@@ -1,7 +1,7 @@
-"""Cursors of listings: the node's plaintext form of 0.2.0, its encrypted form, and the client's.
+"""Cursors of listings: the node's encrypted form, and the client's.
 
 Input: a byte that chooses the listing, and a cursor. The cursor is tried as it is, and as the
-position inside a plaintext cursor and inside a correctly encrypted one.
+position inside a correctly encrypted one.
 """
 
 from __future__ import annotations
@@ -58,7 +58,6 @@ def _check_node(listing, given):
     whole = _request(listing).span
     sealed = _NODE.cursors.seal(given, purpose=scans._PURPOSE, min_bytes=0)
     found = _span(listing, sealed)
-    assert found == _span(listing, scans._PLAINTEXT + given), "the two forms differ"
     for span in filter(None, (found, _span(listing, given))):
         assert span._replace(start=whole.start, end=whole.end) == whole
         assert span.start >= whole.start, "the cursor widens the listing"
