@@ -133,7 +133,9 @@ class History:
         )
         if rng.random() < 0.2:
             write = increment(self.now_ms, self.now_ms, ms=ms)
-        self.coordinate(node, write._replace(remote=RemoteRecord(self.held(node), True)))
+        # A put or an increment takes the fast path only if it has not read first.
+        read = rng.choice((None, RemoteRecord(self.held(node), True)))
+        self.coordinate(node, write._replace(remote=read))
         if rng.random() < 0.2:  # The client retries at another replica.
             self.coordinate(node % 3 + 1, write._replace(remote=RemoteRecord(EMPTY, True)))
 
