@@ -270,9 +270,11 @@ class AsyncKeys(AsyncCaching, AsyncModifying, AsyncCounters, AsyncExpiry, AsyncI
 
         Returns:
             The tombstone's context and timestamp, and the nodes that acknowledged it. This does
-            not say whether the key existed, so testing its truth issues a RuntimeWarning.
+            not say whether the key existed, so testing its truth raises TypeError.
 
         Raises:
+            WrongType: No such key exists, but a collection of that name has entries. They stay: use
+                `collection(name).clear()`.
             Uncertain: The delete may have been applied. The error's `resolve` completes it.
             KVError: Any other failure. Nothing was deleted.
         """
@@ -310,7 +312,8 @@ class AsyncKeys(AsyncCaching, AsyncModifying, AsyncCounters, AsyncExpiry, AsyncI
         Args:
             key: The key, as str or bytes.
             change: Called once with the value, or with None if the key is absent. Returns the new
-                value, or `kvclient.DELETE` to delete the key. None deletes it too.
+                value, or `kvclient.DELETE` to delete the key. For an absent key, None changes
+                nothing.
             merge: Combines concurrent values, given newest first. Every client must compute the
                 same bytes from the same values.
             r: Replicas that must answer the read. Defaults to the keyspace's r. With 0, the update
@@ -330,6 +333,7 @@ class AsyncKeys(AsyncCaching, AsyncModifying, AsyncCounters, AsyncExpiry, AsyncI
         Raises:
             Uncertain: The change may have been applied, and may still have siblings. The error's
                 `resolve` completes it without calling `change` again.
+            TypeError: `change` or `merge` returned None for a value, or returned a coroutine.
             KVError: Any other failure. Nothing was written.
         """
         steps = updated(
@@ -410,7 +414,8 @@ class AsyncKeys(AsyncCaching, AsyncModifying, AsyncCounters, AsyncExpiry, AsyncI
 
         Raises:
             PartialFailure: Some deletes failed. `results` has each key's result or error. Each
-                Uncertain can be resolved.
+                Uncertain can be resolved. A key that does not exist, but names a collection with
+                entries, has a WrongType. The entries stay: use `collection(name).clear()`.
             TypeError: `keys` is a single key, or contains something that is not a key.
             InvalidRequest: A key is empty or too long, or `w` is out of range. After this error or
                 a TypeError nothing was deleted, except earlier keys of an iterator.

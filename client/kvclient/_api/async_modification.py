@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable, Hashable
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
-from inspect import iscoroutine
 from typing import Any, Generic, TypeAlias, cast
 
 from kvclient._api.async_conditional import AsyncConditional
@@ -26,7 +25,7 @@ from kvclient._base.ttl import TTL
 from kvclient._calls import conditions, validation
 from kvclient._calls.async_connection_base import LEAST_S
 from kvclient._calls.formats import BYTES, Format, T
-from kvclient._calls.update_loop import DELETE
+from kvclient._calls.update_loop import DELETE, checked_change
 from kvclient._calls.validation import Key
 from kvclient.errors import ConditionFailed, InvalidRequest, Timeout, Uncertain, unrepeatable
 from kvproto.formats.reasons import Reason
@@ -190,17 +189,7 @@ class _Modification(Generic[T]):
         found = [] if stored is None else [stored]
         values, encode = self.value_format.decode_for_rewrite(self.key, found)
         old = values[0] if values else None
-        new = await async_result_of(partial(self.change, old))
-        if iscoroutine(new):
-            new.close()
-            raise TypeError(
-                "the function of modify() returned a coroutine: await it, or use an AsyncClient"
-            )
-        if new is None and old is not None:
-            raise TypeError(
-                "the function of modify() returned None: return the new value, even if it was "
-                "changed in place, or kvclient.DELETE to delete the key"
-            )
+        new = checked_change("modify", old, await async_result_of(partial(self.change, old)))
         if new is None or new is DELETE:
             return stored if new is None else None
         encoded = encode(new)

@@ -260,8 +260,8 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
         Args:
             key: The key, as str or bytes.
             change: Called once with the decoded value, or with None if the key is absent or holds
-                a JSON null. Returns the new value, or `kvclient.DELETE` to delete the key. None
-                deletes it too, with a RuntimeWarning if the function has changed its argument.
+                a JSON null. Returns the new value, or `kvclient.DELETE` to delete the key. If it
+                was given None, it may return None, which changes nothing.
             merge: Combines concurrent values, given newest first. Every client must compute the
                 same result from the same values.
             r: Replicas that must answer the read. Defaults to the keyspace's r. With 0, the update
@@ -279,7 +279,8 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
 
         Raises:
             DecodeError: The stored value is not in the view's format. Nothing was written.
-            TypeError: `change` or `merge` returned a value that the format cannot represent.
+            TypeError: `change` or `merge` returned None for a value, a coroutine, or a value that
+                the format cannot represent.
             Uncertain: The change may have been applied, and may still have siblings. The error's
                 `resolve` completes it without calling `change` again.
             KVError: Any other failure. Nothing was written.

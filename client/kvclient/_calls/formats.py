@@ -14,10 +14,16 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Generic, NoReturn, TypeAlias, TypeVar, cast
 
-from kvclient._base.caller import warn_caller
 from kvclient._base.key_names import describe
 from kvclient._base.ttl import TTL
-from kvclient._calls.update_loop import DELETE, Change, Merge, require_merge
+from kvclient._calls.update_loop import (
+    DELETE,
+    Change,
+    Merge,
+    checked_change,
+    checked_merge,
+    require_merge,
+)
 from kvclient._calls.validation import (
     Items,
     Key,
@@ -106,18 +112,16 @@ class Format(Generic[T]):
     def encode_change(
         self, key: Key, change: Callable[[T | None], T | type[DELETE] | None]
     ) -> Change:
-        """Wrap an `update` callback so that it takes and returns bytes, or None for no value."""
+        """Wrap an `update` callback so that it takes and returns bytes."""
+        require_callable("change", change)
 
-        def change_bytes(stored: bytes | None) -> bytes | None:
+        def change_bytes(stored: bytes | None) -> bytes | type[DELETE] | None:
             values, encode = self.decode_for_rewrite(key, [] if stored is None else [stored])
-            changed = change(values[0] if values else None)
-            if changed is None and stored is not None and self._has_changed(values[0], stored):
-                warn_caller(
-                    "update deletes the key, because its function changed the value but returned "
-                    "None: return the value to store it, or kvclient.DELETE to delete the key",
-                    may_raise=True,
-                )
-            return None if changed is None or changed is DELETE else encode(cast("T", changed))
+            old = values[0] if values else None
+            new = checked_change("update", old, change(old))
+            if new is None:
+                return stored
+            return DELETE if new is DELETE else encode(cast("T", new))
 
         return change_bytes
 
@@ -127,7 +131,7 @@ class Format(Generic[T]):
 
         def merge_bytes(siblings: Sequence[bytes]) -> bytes:
             values, encode = self.decode_for_rewrite(key, siblings)
-            return encode(merge(values))
+            return encode(checked_merge(merge, values))
 
         return merge_bytes
 
@@ -139,14 +143,6 @@ class Format(Generic[T]):
         return values, partial(
             self.encode, dump=self.rewriter(stored, values) if self.rewriter else None
         )
-
-    def _has_changed(self, value: T, stored: bytes) -> bool:
-        """Return whether a value has been changed in place since it was decoded from `stored`."""
-        before = self.load(stored)
-        try:
-            return self.is_equal is not None and not self.is_equal(value, before)
-        except (TypeError, ValueError, RecursionError):
-            return (value == before) is not True
 
     def decode(self, key: Key, stored: bytes) -> T:
         """Return the value that is stored under a key, or raise DecodeError."""

@@ -18,7 +18,6 @@ from functools import lru_cache, partial
 from inspect import getattr_static
 from typing import Any, Generic, Literal, get_type_hints
 
-from kvclient._base.caller import warn_caller
 from kvclient._calls.formats import Format, T
 from kvclient._calls.unknown_fields import Original, UnknownField, original, unknown_fields
 
@@ -117,7 +116,7 @@ class _Converter(Generic[T]):
         ordered = sorted(originals, key=lambda old: old.value is not value)
         fields, lost = unknown_fields(ordered, value, plain)
         if lost:
-            _warn_of_loss(self.name, lost)
+            raise _loss(lost)
         return self._with_fields(value, plain, fields) or stored
 
     def _with_fields(self, value: T, plain: Any, fields: Sequence[UnknownField]) -> bytes | None:
@@ -185,17 +184,17 @@ class _Converter(Generic[T]):
         return False
 
 
-def _warn_of_loss(model: str, lost: Sequence[Original]) -> None:
+def _loss(lost: Sequence[Original]) -> ValueError:
     """Name the unknown fields of these objects, but not their values."""
     names = sorted(
         {f"{type(each.value).__name__}.{name}" for each in lost for name in each.unknown}
     )
-    text = (
-        f"rewriting a stored {model} drops fields that its classes lack ({', '.join(names)}), "
-        "because a nested object without a unique `id` was replaced by one that differs: declare "
-        "these fields, give its class a field `id`, or change it in place unless it is frozen"
+    return ValueError(
+        f"it would drop stored fields that its classes lack ({', '.join(names)}), because a new "
+        "nested object may be either a changed copy or a replacement. To keep the fields, change "
+        "the object in place, declare them, or give its class a unique field `id`. To drop them, "
+        "remove the object in a call of its own, or write the whole value with put_if() or put()"
     )
-    warn_caller(text)
 
 
 def _text(plain: Any) -> bytes:

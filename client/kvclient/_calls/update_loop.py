@@ -24,6 +24,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from functools import partial
+from inspect import iscoroutine
 from typing import Any, TypeAlias, TypeVar, cast
 
 from kvclient._base.key_names import Name
@@ -57,7 +58,7 @@ class DELETE:
 
 
 Change: TypeAlias = Callable[[bytes | None], Value | type[DELETE] | None]
-"""Maps the current value (None if absent) to the new value. `DELETE` and None delete the key."""
+"""Maps the current value (None if absent) to the new value. `DELETE` deletes the key."""
 Merge: TypeAlias = Callable[[Sequence[bytes]], Value]
 """Combines concurrent values, given newest first, into one."""
 ResultT = TypeVar("ResultT")
@@ -104,7 +105,41 @@ def merged_value(read: Operation, merge: Merge) -> bytes | None:
     """
     responses.require_answer(read)
     live = [value for value in _sibling_values(read) if value is not None]
-    return validation.value_bytes(merge(live)) if len(live) > 1 else next(iter(live), None)
+    return _merged(merge, live) if len(live) > 1 else next(iter(live), None)
+
+
+def checked_change(call: str, old: object, new: ResultT) -> ResultT:
+    """Return what the function of `modify` or `update` has made of `old`. None changes nothing.
+
+    Raises:
+        TypeError: The function returned a coroutine, or None for a value.
+    """
+    _refuse_coroutine(f"the function of {call}()", new)
+    if new is None and old is not None:
+        raise TypeError(
+            f"the function of {call}() returned None: return the new value, even if it was "
+            "changed in place, or kvclient.DELETE to delete the key"
+        )
+    return new
+
+
+def checked_merge(merge: Callable[[Sequence[ResultT]], ResultT], values: list[ResultT]) -> ResultT:
+    """Call `merge`. Raise TypeError if it returns a coroutine, or a None that it was not given."""
+    has_null = any(value is None for value in values)
+    merged = merge(values)
+    _refuse_coroutine("merge", merged)
+    if merged is None and not has_null:
+        raise TypeError("merge returned None: return the value that combines its arguments")
+    return merged
+
+
+def _refuse_coroutine(function: str, result: object) -> None:
+    if iscoroutine(result):
+        result.close()
+        raise TypeError(
+            f"{function} returned a coroutine: pass a plain function, because only the modify() "
+            "of an AsyncClient awaits a change"
+        )
 
 
 def require_merge(merge: object) -> None:
@@ -180,7 +215,10 @@ class _Update:
         yield read
         if is_read_optional and isinstance(read.error, _NO_QUORUM):
             return (yield from self._change_without_quorum(change))
-        value = _stored(change(merged_value(read, self.merge)))
+        old = merged_value(read, self.merge)
+        if (new := checked_change("update", old, change(old))) is None:
+            return None
+        value = _stored(new)
         value, write = yield from self._store(value, self._write(value, read), read)
         return (yield from self._merge_concurrent(value, write))
 
@@ -195,9 +233,13 @@ class _Update:
         """Change whatever one node has of the key, or an absent value if no node responds."""
         read = self._read(kinds.SESSIONLESS_GET, 1)
         yield read
-        value = _stored(change(None if read.error else merged_value(read, self.merge)))
-        if value is None:
-            responses.require_answer(read)  # A delete removes only the versions that were read.
+        old = None if read.error else merged_value(read, self.merge)
+        new = checked_change("update", old, change(old))
+        if new is None or new is DELETE:
+            responses.require_answer(read)  # Only a read can show that no value remains.
+        if new is None:
+            return None
+        value = _stored(new)
         value, _ = yield from self._store(value, self._write(value, read), read)
         return value
 
@@ -214,7 +256,7 @@ class _Update:
                 reported = reported if isinstance(reported.error, Uncertain) else read
                 break
             live = [each for each in (value, *_sibling_values(read)) if each is not None]
-            value = _stored(self.merge([*dict.fromkeys(live)]))
+            value = _merged(self.merge, [*dict.fromkeys(live)])
             write = self._write(value, read)
             yield write
             if write.error is None or not isinstance(reported.error, Uncertain):
@@ -236,12 +278,12 @@ class _Update:
                 break
             try:
                 value = merged_value(read, self.merge)
-            except (InvalidRequest, DecodeError) as error:
+            except (TypeError, InvalidRequest, DecodeError) as error:
                 text = (
                     "the update was written, but could not be merged with the key's concurrent "
                     f"values (siblings): {error}"
                 )
-                raise Uncertain(text, replies=error.replies) from error
+                raise Uncertain(text, replies=getattr(error, "replies", ())) from error
             if len(_sibling_values(read)) < 2 or not _has_sibling(read, write.write_id):
                 break
             write = self._write(value, read)
@@ -274,11 +316,17 @@ def _latest_expiry(read: Operation) -> ExpiresAt | None:
     return ExpiresAt(stored_expiry(max(times))) if times else None
 
 
-def _stored(value: Value | type[DELETE] | None) -> bytes | None:
-    if value is None or value is DELETE:
-        return None
+def _merged(merge: Merge, values: list[bytes]) -> bytes:
+    return _value_bytes(checked_merge(merge, [*values]))
+
+
+def _stored(value: Value | type[DELETE]) -> bytes | None:
+    return None if value is DELETE else _value_bytes(cast("Value", value))
+
+
+def _value_bytes(value: Value) -> bytes:
     try:
-        return validation.value_bytes(cast("Value", value))
+        return validation.value_bytes(value)
     except InvalidRequest as error:
         raise InvalidRequest(f"{error}: {_FULL}") from None
 

@@ -51,7 +51,7 @@ def test_concurrent_updates_with_a_merge_function_lose_no_item(trio: Nodes) -> N
         cart = db.get("cart")
         assert cart is not None
         assert len(json.loads(cart)) == 60
-        assert db.update("cart", lambda _: None, merge=merged) is None
+        assert db.update("cart", lambda _: kvclient.DELETE, merge=merged) is None
         assert db.get("cart") is None
 
 
@@ -85,23 +85,14 @@ def test_an_update_inside_an_update_of_the_same_key_does_not_wait_for_itself(tri
         assert json.loads(db.update("nested", outer, merge=merged)) == ["inner", "outer"]
 
 
-def test_a_function_that_changes_its_argument_and_returns_none_deletes_with_a_warning(trio):
-    with trio.client() as db:
-        users = db.as_json()
-        users["ada"] = {"name": "Ada"}
-        with pytest.warns(RuntimeWarning, match="DELETE") as caught:
-            users.update("ada", lambda user: user.update(city="Rome"), merge=max)
-        assert caught[0].filename == __file__
-        assert "ada" not in db
-
-
-@pytest.mark.filterwarnings("error")
-@pytest.mark.parametrize("result", [None, kvclient.DELETE])
-def test_a_deliberate_delete_issues_no_warning(trio, result):
+def test_an_update_deletes_only_if_its_function_returns_delete(trio):
     with trio.client() as db:
         for view in (db, db.as_text(), db.as_json(), db.as_model(User)):
             db["bob"] = b'{ "name": "Bob", "age": 7 }'
-            assert view.update("bob", lambda _: result, merge=max) is None
+            with pytest.raises(TypeError):
+                view.update("bob", lambda _: None, merge=max)
+            assert "bob" in db
+            assert view.update("bob", lambda _: kvclient.DELETE, merge=max) is None
             assert "bob" not in db
 
 

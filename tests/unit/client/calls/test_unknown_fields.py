@@ -1,13 +1,13 @@
 """An `update` by old code keeps the fields that newer code has stored."""
 
 import json
-import warnings
 from dataclasses import dataclass, replace
 
 import pytest
 from pydantic import BaseModel, Field, field_validator, model_validator
 
 from kvclient._calls.models import model_format
+from kvclient.errors import InvalidRequest
 
 
 @dataclass
@@ -24,20 +24,8 @@ class Note:
 TEA, FIGS = {"item": "tea", "count": 1, "price": 3}, {"item": "figs", "count": 1, "price": 5}
 
 
-def update(model, stored, change):
-    return json.loads(model_format(model).encode_change("k", change)(json.dumps(stored).encode()))
-
-
 def updated(model, stored, change):
-    with warnings.catch_warnings(action="ignore"):
-        return update(model, stored, change)
-
-
-def warnings_of(call, *arguments):
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        call(*arguments)
-    assert all(each.filename == __file__ for each in caught)
-    return [str(each.message) for each in caught]
+    return json.loads(model_format(model).encode_change("k", change)(json.dumps(stored).encode()))
 
 
 def renamed(lines):
@@ -50,8 +38,7 @@ def renamed(lines):
     [
         (lambda old: old[::-1], [FIGS, TEA]),
         (lambda old: [replace(old[1])], [FIGS]),
-        (lambda old: [replace(old[1], count=2)], [{"item": "figs", "count": 2}]),
-        (lambda old: [Line("milk"), old[1]], [{"item": "milk", "count": 1}, FIGS]),
+        (lambda old: [Line("milk"), *old], [{"item": "milk", "count": 1}, TEA, FIGS]),
         (renamed, [FIGS | {"item": "dates"}]),
     ],
 )
@@ -131,7 +118,6 @@ ADMIN = {"id": 1, "name": "ada", "home": PARIS | {"floor": 3}, "is_admin": True}
         (lambda old: old, ADMIN),
         (lambda _: Owner(1), ADMIN),
         (lambda _: Owner(1, "eve"), ADMIN | {"name": "eve"}),
-        (lambda _: Owner(1, home=Address("Rome")), ADMIN | {"home": {"city": "Rome"}}),
         (lambda _: Owner(2), {"id": 2, "name": "ada", "home": PARIS}),
         (lambda _: Owner(None), {"id": None, "name": "ada", "home": PARIS}),
         (lambda old: replace(old, id=2), {"id": 2, "name": "ada", "home": ADMIN["home"]}),
@@ -152,8 +138,8 @@ def test_unknown_fields_stay_only_on_an_object_that_is_the_same_equal_or_has_the
 def test_an_id_that_is_missing_or_repeated_identifies_nothing():
     for ids in ([None], [1, 1]):
         stored = [ADMIN | {"id": each} for each in ids]
-        (found,) = updated(list[Owner], stored, lambda old: [Owner(old[0].id, "eve")])
-        assert "is_admin" not in found
+        with pytest.raises(InvalidRequest, match="is_admin"):
+            updated(list[Owner], stored, lambda old: [Owner(old[0].id, "eve")])
 
 
 def test_the_elements_of_a_set_keep_their_own_fields():
@@ -178,11 +164,11 @@ NAMELESS = {"id": None, "name": "ada", "home": HOME}
         (list[Owner], [NAMELESS | {"id": 1}] * 2, lambda _: [Owner(1, "eve")]),
     ],
 )
-def test_a_changed_copy_that_loses_fields_causes_a_warning_with_their_names(model, stored, change):
-    [text] = warnings_of(update, model, stored, change)
-    assert all(name in text for name in ("Address", "floor", "door_code"))
-    assert "secret" not in text
-    assert "floor" not in json.dumps(updated(model, stored, change))
+def test_an_object_that_may_be_a_copy_or_a_replacement_is_refused(model, stored, change):
+    with pytest.raises(InvalidRequest) as refused:
+        updated(model, stored, change)
+    assert all(name in str(refused.value) for name in ("Address", "floor", "door_code"))
+    assert "secret" not in str(refused.value)
 
 
 @pytest.mark.parametrize(
@@ -202,18 +188,13 @@ def test_a_changed_copy_that_loses_fields_causes_a_warning_with_their_names(mode
         (dict[str, Address], {"a": HOME, "b": {"city": "Rome"}}, lambda old: {"a": old["b"]}),
     ],
 )
-def test_no_warning_if_the_fields_stay_or_their_object_is_clearly_gone(model, stored, change):
-    assert warnings_of(update, model, stored, change) == []
+def test_a_change_succeeds_if_the_fields_stay_or_their_object_is_gone(model, stored, change):
+    updated(model, stored, change)
 
 
-def test_a_merge_warns_of_a_changed_copy_but_not_of_choosing_a_sibling():
+def test_a_merge_may_choose_a_sibling_but_not_drop_the_fields_of_a_possible_copy():
     siblings = [json.dumps({"a": each}).encode() for each in (HOME, {"city": "Rome"})]
     merge = model_format(dict[str, Address]).encode_merge
-    assert warnings_of(merge("k", lambda values: values[1]), siblings) == []
-    assert warnings_of(merge("k", lambda _: {"a": Address("Oslo")}), siblings)
-
-
-def test_an_update_succeeds_and_shows_its_loss_where_warnings_are_errors():
-    with warnings.catch_warnings(action="error", record=True) as shown:
-        assert update(list[Address], [HOME], lambda _: [Address("Rome")]) == [{"city": "Rome"}]
-    assert "door_code" in str(shown[0].message)
+    assert json.loads(merge("k", lambda values: values[1])(siblings)) == {"a": {"city": "Rome"}}
+    with pytest.raises(InvalidRequest, match="floor"):
+        merge("k", lambda _: {"a": Address("Oslo")})(siblings)

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 import pytest
 
+from kvclient import DELETE
 from kvclient._calls import validation
 from kvclient._calls.update_loop import Change, Steps, merged_value, put_keeping_ttl, updated
 from kvclient._routing import kinds
@@ -103,7 +104,7 @@ def test_update_can_create_and_delete_a_key() -> None:
     key = Key()
 
     assert finished(key, updated("d", "k", adding("a"), merge=union)) == b"a"
-    assert finished(key, updated("d", "k", lambda value: None, merge=union)) is None
+    assert finished(key, updated("d", "k", lambda value: DELETE, merge=union)) is None
     assert list(key.versions.values()) == [None]
 
 
@@ -214,8 +215,9 @@ def test_every_request_of_an_update_has_its_consistency_level():
     assert levels == ["each"] * 3
 
 
-def test_an_update_with_r_0_does_not_report_a_delete_of_a_key_that_it_could_not_read():
-    steps = updated("d", "k", lambda _: None, merge=union, r=0)
+@pytest.mark.parametrize("result", [None, DELETE])
+def test_an_update_with_r_0_does_not_report_the_absence_of_a_key_that_it_could_not_read(result):
+    steps = updated("d", "k", lambda _: result, merge=union, r=0)
     for _ in range(2):
         next(steps).error = Unavailable("too few replicas")
     with pytest.raises(Unavailable):
