@@ -1058,6 +1058,7 @@ class Forwards(_message.Message):
     REGION_FIELD_NUMBER: _builtins.int
     AT_MS_FIELD_NUMBER: _builtins.int
     ADMITTED_FIELD_NUMBER: _builtins.int
+    CHECKED_DELETES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def keyspaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1072,6 +1073,10 @@ class Forwards(_message.Message):
 
     @_builtins.property
     def admitted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]: ...
+    @_builtins.property
+    def checked_deletes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The ids of the deletes that must be refused if they name a collection."""
+
     def __init__(
         self,
         *,
@@ -1080,10 +1085,11 @@ class Forwards(_message.Message):
         region: _abc.Iterable[_builtins.str] | None = ...,
         at_ms: _abc.Iterable[_builtins.int] | None = ...,
         admitted: _abc.Iterable[_builtins.bool] | None = ...,
+        checked_deletes: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["puts", b"puts"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admitted", b"admitted", "at_ms", b"at_ms", "keyspaces", b"keyspaces", "puts", b"puts", "region", b"region"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admitted", b"admitted", "at_ms", b"at_ms", "checked_deletes", b"checked_deletes", "keyspaces", b"keyspaces", "puts", b"puts", "region", b"region"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -405,8 +405,8 @@ class Attempts:
         """Send one hedged request, if another node is ready and the budget allows it."""
         if operation.is_done or operation.connection is not connection or operation.others:
             return
-        if operation.kind.is_conditional:
-            return  # Any other node would only pass it on to the same proposer.
+        if operation.kind.needs_first_replica:
+            return  # A second coordinator would not know of the operation's rivals.
         if self._router.crosses_regions(operation):
             return  # Any other node would wait for the same link.
         operation.others = (connection,)

@@ -26,9 +26,10 @@ class Kind:
         has_ttl: Whether the write gets an expiry time, from its own TTL or from the keyspace's.
         may_restamp: Whether the write is redone with a higher timestamp and a new write id if a
             replica holds a newer version.
-        is_conditional: Whether the key's Paxos proposer decides the operation. It then goes to the
-            key's first replica and is never hedged; see `kvclient._routing.conditional`.
-        needs_first_replica: Whether rival operations must meet at one coordinator.
+        is_conditional: Whether the key's Paxos proposer decides the operation; see
+            `kvclient._routing.conditional`.
+        needs_first_replica: Whether rival operations must meet at one coordinator. The operation
+            then goes to the key's first replica, and is never hedged.
         is_mergeable: Whether the write id gets the mark of `kvproto.formats.mergeable`.
         is_optional: Whether the call can go on without the result. The operation then fails as
             soon as one node misses its quorum, and gets only a share of the call's time.
@@ -76,7 +77,9 @@ FILL: Final = Kind("fill", flag=pb.PUT_EXPLICIT, may_restamp=False, needs_first_
 TOUCH: Final = Kind("touch", flag=pb.PUT_TOUCH)
 INCREMENT: Final = Kind("increment", flag=pb.PUT_INCREMENT)
 """A caller's increment. It is not sent itself, but added to its counter's next `COUNTER_TOTAL`."""
-COUNTER_TOTAL: Final = Kind("counter total", flag=pb.PUT_INCREMENT, may_restamp=False)
+COUNTER_TOTAL: Final = Kind(
+    "counter total", flag=pb.PUT_INCREMENT, may_restamp=False, needs_first_replica=True
+)
 """The sum of this client's increments of one counter. See `kvclient._routing.increments`."""
 CONDITIONAL_WRITE: Final = Kind(
     "conditional write",

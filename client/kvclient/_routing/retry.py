@@ -158,7 +158,8 @@ def error_now(
 
 def _final_error(operation: Operation, refusal: Refusal) -> KVError:
     is_typed = refusal.code is Code.INVALID_REQUEST and refusal.reason is Reason.WRONG_TYPE
-    error = refusal.as_error(errors.WrongType if is_typed else FINAL[refusal.code], operation)
+    is_wrong_type = is_typed or refusal.reason is Reason.IS_COLLECTION
+    error = refusal.as_error(errors.WrongType if is_wrong_type else FINAL[refusal.code], operation)
     if is_typed:
         advice = "use its handle, such as db.hash(key) or db.list(key)"
         error.args = (f"{error}; {advice}",)

@@ -105,11 +105,12 @@ def delete(arguments: Arguments) -> int:
         if condition is not None:
             conditional.delete(keys, arguments, condition)
             return 0
-        result = keys.delete(arguments.key, w=arguments.w, timeout=arguments.timeout)
+        try:
+            result = keys.delete(arguments.key, w=arguments.w, timeout=arguments.timeout)
+        except kvclient.WrongType as error:
+            raise CommandError(notes.is_collection_text(arguments)) from error
         interrupts.set_outcome("the key was deleted")
         print(f"deleted on {', '.join(sorted(result.acked_by))}", flush=True)
-        if arguments.collection is None:
-            notes.after_delete(cast("kvclient.Keyspace", keys), arguments)
     return 0
 
 

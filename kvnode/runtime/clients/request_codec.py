@@ -11,7 +11,7 @@ only when they change. An operation that names neither a level nor a region runs
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from functools import partial, reduce
 from operator import attrgetter, or_
 
@@ -97,7 +97,7 @@ _OPERATIONS: tuple[tuple[int, type[Operation], Callable[[bytes, int], Operation]
 
 # These are copied because an attribute of the generated module is slow to look up.
 _IN_COLLECTION, _EXPLICIT = int(kv_pb2.IN_COLLECTION), int(kv_pb2.PUT_EXPLICIT)
-_CONDITIONAL = int(kv_pb2.PUT_CONDITIONAL)
+_CONDITIONAL, _DELETE = int(kv_pb2.PUT_CONDITIONAL), int(kv_pb2.PUT_DELETE)
 _DIRECT, _EXPLAIN = int(kv_pb2.GET_DIRECT), int(kv_pb2.GET_EXPLAIN)
 
 _BUILDERS = {flags: build for flags, _, build in _OPERATIONS}
@@ -178,6 +178,7 @@ def decode_puts(
     is_forwarded: bool = False,
     keyspace_epochs: Sequence[int] = (),
     region: str | list[str] = "",
+    checked_deletes: Container[int] = (),
 ) -> tuple[list[ClientWrite], list[Failure]]:
     """Decode the writes of a frame. `region` is that of the whole frame, or of each write.
 
@@ -221,8 +222,12 @@ def decode_puts(
                 raise InvalidOperation(text, ErrorCode.UNAVAILABLE)
             is_final = is_forwarded and not flags & _CONDITIONAL
             operation = build(value, requested_expiry(expires_ms) if is_final else expires_ms)
-            if spaces[space].flushed and not generation and type(operation) is Increment:
-                operation.suspect(write_id)
+            if type(operation) is Increment:
+                operation.prefers_first_replica = not is_forwarded
+                if spaces[space].flushed and not generation:
+                    operation.suspect(write_id)
+            elif flags == _DELETE and type(operation) is Delete:
+                operation.may_name_collection = not is_forwarded or op_id in checked_deletes
             writes.append(
                 validator.build_write(
                     op_id, spaces[space], key, collection, w, deadline, context, write_id,
@@ -270,6 +275,8 @@ def encode_forwards(
     for write in writes:
         operation = write.operation
         _, name, entry = decode_key(write.key)
+        if type(operation) is Delete and operation.may_name_collection:
+            message.checked_deletes.append(write.id)
         flags = _FLAGS_OF[type(operation)] | operation.is_explicit * _EXPLICIT
         rows.append((
             write.id, keyspaces.setdefault(write.keyspace.name, len(keyspaces)), entry or name,

@@ -178,6 +178,7 @@ class PeerCodec:
                     forwards.keyspaces[:],
                     is_forwarded=True,
                     region=forwards.region[:] or "",
+                    checked_deletes={*forwards.checked_deletes},
                 )
                 if failures and frame.epoch > self._validator.topology.epoch:
                     failures = retryable(failures, frame.epoch)

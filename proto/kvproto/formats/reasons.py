@@ -34,6 +34,8 @@ class Reason(StrEnum):
     """The cluster has not signed the causal context for this key."""
     WRONG_TYPE = "wrong_type"
     """The call needs a plain value, and has found a typed key."""
+    IS_COLLECTION = "is_collection"
+    """A delete names no key, but a collection that has entries."""
     TOO_MANY_SIBLINGS = "too_many_siblings"
     """The write would exceed a limit of the record, so the siblings must be merged first."""
     FILL_INVALIDATED = "fill_invalidated"

@@ -99,3 +99,21 @@ def test_short_lived_clients_do_not_make_a_counter_larger(cluster) -> None:
     (first, size), *_, (last, later_size) = [count() for _ in range(40)]
     assert (first, last) == ((1, 1), (40, 40))
     assert later_size < 3 * size
+
+
+@pytest.mark.parametrize("ttl", [None, 60])
+def test_concurrent_clients_of_a_healthy_cluster_get_distinct_numbers(trio: Nodes, ttl) -> None:
+    """Each client is new, so it has no connection yet to the first replica of most keys."""
+    keys = [f"ticket:{ttl}:{number}" for number in range(4)]
+    patient = kvclient.Bounds(silence_ms=5_000, hedge_least_ms=0.01, hedge_share=1)
+
+    async def take(seed: str) -> list[list[int]]:
+        async with kvclient.AsyncClient(seed, bounds=patient, timeout=30) as db:
+            return [await asyncio.gather(*[db.incr(x, ttl=ttl) for x in keys]) for _ in range(50)]
+
+    async def main() -> list[list[int]]:
+        seeds = [trio.node(name).address for name in ("n1", "n2", "n3")]
+        return [row for rows in await asyncio.gather(*map(take, 2 * seeds)) for row in rows]
+
+    for numbers in zip(*asyncio.run(main()), strict=True):
+        assert sorted(numbers) == list(range(1, 301))

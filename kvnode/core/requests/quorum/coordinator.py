@@ -40,6 +40,7 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.requests.conditional.acceptor import KeyAcceptor
 from kvnode.core.requests.conditional.proposer import KeyProposer
 from kvnode.core.requests.conditional.round import Phase
+from kvnode.core.requests.quorum.collection_check import Scans
 from kvnode.core.requests.quorum.direct import DirectReader
 from kvnode.core.requests.quorum.explain import answer
 from kvnode.core.requests.quorum.forward_op import ForwardOp
@@ -102,6 +103,7 @@ class Coordinator:
         first_id: int,
         acceptor: KeyAcceptor,
         enable_conditional: Callable[[Instant], str],
+        scans: Scans,
     ) -> None:
         self._replica = replica
         self._limits = limits
@@ -114,7 +116,7 @@ class Coordinator:
         )  # fmt: skip
         self._writes = WriteCoordinator(
             self._ops, replica, fallback, self.conditional, limits,
-            cluster_key=cluster_key, read=read,
+            cluster_key=cluster_key, read=read, scans=scans,
         )  # fmt: skip
         self._hedging = Hedging(limits)
         self._reads: dict[StorageKey, int] = {}

@@ -38,6 +38,7 @@ from kvnode.core.replica.replica import (
 )
 from kvnode.core.replica.space import no_space
 from kvnode.core.requests.conditional.proposer import KeyProposer
+from kvnode.core.requests.quorum.collection_check import CollectionCheck, Scans
 from kvnode.core.requests.quorum.forwards import Forwards
 from kvnode.core.requests.quorum.operations import Operations
 from kvnode.core.requests.quorum.read import Then
@@ -54,6 +55,7 @@ from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.operation import FutureRecord, InvalidWrite, RemoteRecord
+from kvnode.core.writes.put import Delete
 from kvproto.formats.reasons import Reason
 
 _BATCH_MAX = 128
@@ -76,8 +78,8 @@ class WriteCoordinator:
     """Applies each incoming write locally and starts its replication, or forwards or refuses it."""
 
     __slots__ = (
-        "_fallback", "_limits", "_ops", "_proposer", "_read", "_replica", "forwards",
-        "replication",
+        "_collections", "_fallback", "_limits", "_ops", "_proposer", "_read", "_replica",
+        "forwards", "replication",
     )  # fmt: skip
 
     def __init__(
@@ -90,6 +92,7 @@ class WriteCoordinator:
         *,
         cluster_key: bytes,
         read: Callable[[ClientGet, Then], None],
+        scans: Scans,
     ) -> None:
         self._ops = ops
         self._replica = replica
@@ -97,6 +100,7 @@ class WriteCoordinator:
         self._proposer = proposer
         self._limits = limits
         self._read = read
+        self._collections = CollectionCheck(ops, replica, scans, read=read, start=self.start)
         self.forwards = Forwards(ops, start=self.start, has_space=self._has_space)
         self.replication = Replication(ops, replica, limits, cluster_key)
 
@@ -155,6 +159,8 @@ class WriteCoordinator:
             self._refuse(origin, write, why)
         elif replica.proofs.lost.reports and not write.remote and self._may_need_lost(write):
             self._read_first(origin, write)
+        elif type(operation) is Delete and self._is_checked_first(origin, write, operation, route):
+            pass
         elif (route.can_meet_w and self._ops.reachable >= route.peers) or self._has_quorum(
             origin, write, route, self._ops.nearest(route.counted)
         ):
@@ -170,6 +176,13 @@ class WriteCoordinator:
             else:
                 return applied
         return None
+
+    def _is_checked_first(
+        self, origin: int, write: ClientWrite, delete: Delete, route: WriteRoute
+    ) -> bool:
+        return delete.may_name_collection and self._collections.holds_back(
+            origin, write, is_connected=self._ops.reachable >= route.peers
+        )
 
     def _may_need_lost(self, write: ClientWrite) -> bool:
         """Return whether a write depends on a record that this replica lacks and may have lost."""
