@@ -91,7 +91,12 @@ class WrongType(InvalidRequest):
     """The key has another type than the call needs, as when `get` finds a hash.
 
     Use the calls for that type, such as those of `db.hash(key)`.
+
+    Attributes:
+        key: The typed key that `items` or `rows` has met, or None if another call raised the error.
     """
+
+    key: bytes | None = None
 
 
 class UnknownKeyspace(KVError):

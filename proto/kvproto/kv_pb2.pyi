@@ -652,6 +652,7 @@ class ListRequest(_message.Message):
     FIRST_TOKEN_FIELD_NUMBER: _builtins.int
     END_TOKEN_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
+    WITH_TYPED_KEYS_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     """The keyspace. Empty means "default"."""
     collection: _builtins.bytes
@@ -696,6 +697,8 @@ class ListRequest(_message.Message):
     end_token: _builtins.int
     epoch: _builtins.int
     """Optional: as an entry of PipelineRequest.keyspace_epochs."""
+    with_typed_keys: _builtins.bool
+    """With LIST_ITEMS: return typed keys too, each with its `type` and without a value. Nodes before 0.9.0 ignore this."""
     @_builtins.property
     def trace_state(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
         """Lists only: as in PipelineRequest, under the operation id 0."""
@@ -725,10 +728,11 @@ class ListRequest(_message.Message):
         first_token: _builtins.int = ...,
         end_token: _builtins.int = ...,
         epoch: _builtins.int = ...,
+        with_typed_keys: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bare", b"bare", "cluster_id", b"cluster_id", "collection", b"collection", "consistency", b"consistency", "cursor", b"cursor", "end", b"end", "end_token", b"end_token", "epoch", b"epoch", "first_token", b"first_token", "id", b"id", "keyspace", b"keyspace", "limit", b"limit", "prefix", b"prefix", "r", b"r", "region", b"region", "reverse", b"reverse", "start", b"start", "timeout_ms", b"timeout_ms", "trace", b"trace", "trace_state", b"trace_state", "what", b"what", "with_entries", b"with_entries"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bare", b"bare", "cluster_id", b"cluster_id", "collection", b"collection", "consistency", b"consistency", "cursor", b"cursor", "end", b"end", "end_token", b"end_token", "epoch", b"epoch", "first_token", b"first_token", "id", b"id", "keyspace", b"keyspace", "limit", b"limit", "prefix", b"prefix", "r", b"r", "region", b"region", "reverse", b"reverse", "start", b"start", "timeout_ms", b"timeout_ms", "trace", b"trace", "trace_state", b"trace_state", "what", b"what", "with_entries", b"with_entries", "with_typed_keys", b"with_typed_keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -811,7 +815,7 @@ class ListEntry(_message.Message):
     """With LIST_RECORDS or `with_entries`: the key's collection. Empty for a plain key."""
     type: _builtins.str
     """With LIST_KEYS: "hash", "set", "sorted_set", "list", "stream" or "hyperloglog" for a typed key, which also has its
-    `expires_ms` set. Empty for a key that holds a value. LIST_ITEMS leaves typed keys out.
+    `expires_ms` set. Empty for a key that holds a value. LIST_ITEMS returns typed keys only with `with_typed_keys`.
     """
     def __init__(
         self,

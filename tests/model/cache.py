@@ -16,6 +16,7 @@ import kvclient
 from tests.model.calls import is_transient
 from tests.model.reference.failure import Failure
 from tests.model.subscribers import KEY_PREFIX, check_notifications
+from tests.support.clients.listings import plain_rows
 
 if TYPE_CHECKING:
     from tests.model.world import World
@@ -61,7 +62,7 @@ class Cache:
 
         def excess() -> str:
             nonlocal found
-            found = dict(self._space("admin").items())
+            found = dict(plain_rows(self._space("admin").items()))
             found = {key: value for key, value in found.items() if not key.startswith(KEY_PREFIX)}
             self._check(found.items())
             size = len(found) * _VALUE_BYTES

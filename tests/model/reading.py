@@ -33,6 +33,8 @@ def rows_of(listing: Iterator[Any], most: int | None = None) -> list[tuple[Any, 
             row = next(listing)
         except StopIteration:
             break
+        except kvclient.WrongType:
+            continue  # `compare_typed_keys` checks the typed keys.
         except kvclient.MultipleValues as error:
             rows.append((error.key, of_siblings(error)))
             continue

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import partial
 from typing import Never, TypeVar, overload
 
@@ -16,6 +16,7 @@ from kvclient._api.async_modification import AsyncModifying
 from kvclient._api.async_update_queue import AsyncUpdateTurn
 from kvclient._api.mixins import AsyncItemAccess
 from kvclient._base.advice import explain_missing, hide_catch_alls, wrong_put
+from kvclient._base.key_names import describe
 from kvclient._base.sources import AsyncSource, async_chunks
 from kvclient._base.ttl import TTL
 from kvclient._calls import large_values, responses, validation
@@ -319,10 +320,10 @@ class AsyncKeys(AsyncCaching, AsyncModifying, AsyncCounters, AsyncExpiry, AsyncI
             r: Replicas that must answer the read. Defaults to the keyspace's r. With 0, the update
                 succeeds wherever a put does: if there is no read quorum, `change` gets whatever
                 one node has, or None, and the result may lack other changes.
-            ttl: The TTL of the new value, as for `put`.
-            keep_ttl: Keep the expiry time of the value that is changed; `ttl` then applies only if
-                the key is absent. A merge of concurrent values gets the latest of their expiries. A
-                `touch` between the read and the write is overwritten.
+            ttl: A new TTL, as for `put`. With None, the key keeps its expiry, and a new key gets
+                the keyspace's default TTL. A merge of concurrent values keeps their latest expiry.
+                A `touch` between the read and the write is overwritten.
+            keep_ttl: Apply `ttl` only if the key is absent.
             consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole call. A client's updates of one key take turns, and by
                 default each has the client's timeout, counted from its turn.
@@ -493,6 +494,8 @@ class AsyncKeys(AsyncCaching, AsyncModifying, AsyncCounters, AsyncExpiry, AsyncI
         Raises:
             MultipleValues: During iteration, if a key has siblings that clients must merge, such as
                 those of `update`. The listing can be continued with the next key.
+            WrongType: During iteration, at a typed key such as a hash, which has no single value.
+                The listing can be continued with the next key.
             InvalidRequest: An argument or the cursor is invalid.
             KVError: During iteration, if a page could not be read.
         """
@@ -509,6 +512,7 @@ class AsyncKeys(AsyncCaching, AsyncModifying, AsyncCounters, AsyncExpiry, AsyncI
             prefix=prefix,
             collection=self._collection,
         )
+        request.with_typed_keys = True
         position = ScanPosition(request, limit=None, cursor=cursor)
         return self._listing(position, timeout, row)
 
@@ -543,6 +547,7 @@ class AsyncKeys(AsyncCaching, AsyncModifying, AsyncCounters, AsyncExpiry, AsyncI
             value = await self._value_of(entry, request, timeout)
             return None if value is None else (entry.key, value)
 
+        request.with_typed_keys = True
         position = ScanPosition(request, limit=limit, cursor=cursor)
         return self._listing(position, timeout, item)
 
@@ -555,6 +560,8 @@ class AsyncKeys(AsyncCaching, AsyncModifying, AsyncCounters, AsyncExpiry, AsyncI
         is_copied: bool = False,
     ) -> bytes | None:
         """Return a listed key's value. A copy must not drop changes that `update` has kept."""
+        if entry.type:
+            raise _typed_key(entry.key)
         may_await_merge = is_copied and entry.confidence != pb.AGREED
         if is_whole(entry) and not may_await_merge:
             return entry.value
@@ -567,13 +574,14 @@ class AsyncKeys(AsyncCaching, AsyncModifying, AsyncCounters, AsyncExpiry, AsyncI
             value = responses.value_of(read)
             if is_copied:
                 require_merged(read)
+            if value is None and not self._collection:
+                again = partial(replacing_value, self._name, entry.key)
+                return await self._connection.call(again, timeout, name="get", keys=[entry.key])
         except MultipleValues as error:
             error.key, error.collection = entry.key, self._collection or None
             raise
-        if value is None and not self._collection:
-            again = partial(replacing_value, self._name, entry.key)
-            with suppress(WrongType):
-                return await self._connection.call(again, timeout, name="get", keys=[entry.key])
+        except WrongType as error:
+            raise _typed_key(entry.key) from error
         return value
 
     async def _count_of(
@@ -590,3 +598,13 @@ class AsyncKeys(AsyncCaching, AsyncModifying, AsyncCounters, AsyncExpiry, AsyncI
         finally:
             ahead.is_abandoned = True
         return counted
+
+
+def _typed_key(key: bytes) -> WrongType:
+    error = WrongType(
+        f"{describe(key)} is a typed key, such as a hash, so it has no single value to list: list "
+        "key_types(), and read each key with the calls for its type, or copy keys of every type "
+        "with `kvnode export` and `kvnode import`. The listing can be continued with the next key"
+    )
+    error.key = key
+    return error

@@ -110,7 +110,7 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
                 are decoded.
             KVError: The read failed.
         """
-        merge_bytes = None if merge is None else self._format.encode_merge(key, merge)
+        merge_bytes = None if merge is None else self._format.for_reading().encode_merge(key, merge)
         with self._format.decoding_siblings(key):
             stored = await self._raw.get(
                 key, merge=merge_bytes, r=r, consistency=consistency, timeout=timeout
@@ -141,10 +141,11 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
             timeout: Seconds for each request, and for all those that fail together.
 
         Returns:
-            The value as a `get` would decode it, even if this caller has computed it. A result
-            that the view cannot encode is returned as it is, and is not stored.
+            The value as a `get` would decode it, even if this caller has computed it.
 
         Raises:
+            TypeError: The format cannot represent the result, or a blocking client was given an
+                async function. Nothing was stored.
             KVError: As for the keyspace's `get_or_set`.
         """
         return await self._raw._get_or_set(  # noqa: SLF001 -- its own view
@@ -169,7 +170,7 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
 
         Args:
             key: The key, as str or bytes.
-            value: A value of the view's type. A JSON view takes what `json.dumps` accepts.
+            value: A value of the view's type. In a JSON view, the keys of dicts must be str.
             ttl: Seconds or a timedelta until the value expires, `math.inf` for no expiry, or an
                 `ExpiresAt`. Defaults to the keyspace's TTL, if any.
             keep_ttl: Keep the key's current expiry time; `ttl` then applies only if the key is
@@ -232,6 +233,8 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
         Raises:
             DecodeError: The stored value is not in the view's format. Nothing was written.
             TypeError: `change` returned None for a value, or one that the format cannot represent.
+            InvalidRequest: A nested object of a model has stored fields that its class lacks, and
+                its successor may be either a copy or a replacement. Nothing was written.
             KVError: As for the keyspace's `modify`.
         """
         return await self._raw._modify(  # noqa: SLF001 -- its own view
@@ -267,9 +270,10 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
             r: Replicas that must answer the read. Defaults to the keyspace's r. With 0, the update
                 succeeds wherever a put does: if there is no read quorum, `change` gets whatever
                 one node has, or None, and the result may lack other changes.
-            ttl: The TTL of the new value, as for `put`.
-            keep_ttl: Keep the expiry time of the value that is changed; `ttl` then applies only if
-                the key is absent. A `touch` between the read and the write is overwritten.
+            ttl: A new TTL, as for `put`. With None, the key keeps its expiry, and a new key gets
+                the keyspace's default TTL. A merge of concurrent values keeps their latest expiry.
+                A `touch` between the read and the write is overwritten.
+            keep_ttl: Apply `ttl` only if the key is absent.
             consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole call. A client's updates of one key take turns, and by
                 default each has the client's timeout, counted from its turn.
@@ -281,6 +285,7 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
             DecodeError: The stored value is not in the view's format. Nothing was written.
             TypeError: `change` or `merge` returned None for a value, a coroutine, or a value that
                 the format cannot represent.
+            InvalidRequest: A model would lose stored fields, as for `modify`.
             Uncertain: The change may have been applied, and may still have siblings. The error's
                 `resolve` completes it without calling `change` again.
             KVError: Any other failure. Nothing was written.
@@ -330,7 +335,7 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
 
         Args:
             key: The key, as str or bytes.
-            value: A value of the view's type. A JSON view takes what `json.dumps` accepts.
+            value: A value of the view's type. In a JSON view, the keys of dicts must be str.
             absent: Require that the key does not exist.
             present: Require that the key exists.
             version: Require that the key exists and has this version.

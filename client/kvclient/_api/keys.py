@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import partial
 from typing import Never, TypeVar, overload
 
@@ -17,6 +17,7 @@ from kvclient._api.mixins import ItemAccess
 from kvclient._api.modification import Modifying
 from kvclient._api.update_queue import UpdateTurn
 from kvclient._base.advice import explain_missing, hide_catch_alls, wrong_put
+from kvclient._base.key_names import describe
 from kvclient._base.sources import Source, chunks
 from kvclient._base.ttl import TTL
 from kvclient._calls import large_values, responses, validation
@@ -320,10 +321,10 @@ class Keys(Caching, Modifying, Counters, Expiry, ItemAccess):
             r: Replicas that must answer the read. Defaults to the keyspace's r. With 0, the update
                 succeeds wherever a put does: if there is no read quorum, `change` gets whatever
                 one node has, or None, and the result may lack other changes.
-            ttl: The TTL of the new value, as for `put`.
-            keep_ttl: Keep the expiry time of the value that is changed; `ttl` then applies only if
-                the key is absent. A merge of concurrent values gets the latest of their expiries. A
-                `touch` between the read and the write is overwritten.
+            ttl: A new TTL, as for `put`. With None, the key keeps its expiry, and a new key gets
+                the keyspace's default TTL. A merge of concurrent values keeps their latest expiry.
+                A `touch` between the read and the write is overwritten.
+            keep_ttl: Apply `ttl` only if the key is absent.
             consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole call. A client's updates of one key take turns, and by
                 default each has the client's timeout, counted from its turn.
@@ -494,6 +495,8 @@ class Keys(Caching, Modifying, Counters, Expiry, ItemAccess):
         Raises:
             MultipleValues: During iteration, if a key has siblings that clients must merge, such as
                 those of `update`. The listing can be continued with the next key.
+            WrongType: During iteration, at a typed key such as a hash, which has no single value.
+                The listing can be continued with the next key.
             InvalidRequest: An argument or the cursor is invalid.
             KVError: During iteration, if a page could not be read.
         """
@@ -510,6 +513,7 @@ class Keys(Caching, Modifying, Counters, Expiry, ItemAccess):
             prefix=prefix,
             collection=self._collection,
         )
+        request.with_typed_keys = True
         position = ScanPosition(request, limit=None, cursor=cursor)
         return self._listing(position, timeout, row)
 
@@ -544,6 +548,7 @@ class Keys(Caching, Modifying, Counters, Expiry, ItemAccess):
             value = self._value_of(entry, request, timeout)
             return None if value is None else (entry.key, value)
 
+        request.with_typed_keys = True
         position = ScanPosition(request, limit=limit, cursor=cursor)
         return self._listing(position, timeout, item)
 
@@ -556,6 +561,8 @@ class Keys(Caching, Modifying, Counters, Expiry, ItemAccess):
         is_copied: bool = False,
     ) -> bytes | None:
         """Return a listed key's value. A copy must not drop changes that `update` has kept."""
+        if entry.type:
+            raise _typed_key(entry.key)
         may_await_merge = is_copied and entry.confidence != pb.AGREED
         if is_whole(entry) and not may_await_merge:
             return entry.value
@@ -568,13 +575,14 @@ class Keys(Caching, Modifying, Counters, Expiry, ItemAccess):
             value = responses.value_of(read)
             if is_copied:
                 require_merged(read)
+            if value is None and not self._collection:
+                again = partial(replacing_value, self._name, entry.key)
+                return self._connection.call(again, timeout, name="get", keys=[entry.key])
         except MultipleValues as error:
             error.key, error.collection = entry.key, self._collection or None
             raise
-        if value is None and not self._collection:
-            again = partial(replacing_value, self._name, entry.key)
-            with suppress(WrongType):
-                return self._connection.call(again, timeout, name="get", keys=[entry.key])
+        except WrongType as error:
+            raise _typed_key(entry.key) from error
         return value
 
     def _count_of(self, request: pb.ListRequest, timeout: float | None, watch: Watch | None) -> int:
@@ -589,3 +597,13 @@ class Keys(Caching, Modifying, Counters, Expiry, ItemAccess):
         finally:
             ahead.is_abandoned = True
         return counted
+
+
+def _typed_key(key: bytes) -> WrongType:
+    error = WrongType(
+        f"{describe(key)} is a typed key, such as a hash, so it has no single value to list: list "
+        "key_types(), and read each key with the calls for its type, or copy keys of every type "
+        "with `kvnode export` and `kvnode import`. The listing can be continued with the next key"
+    )
+    error.key = key
+    return error

@@ -8,10 +8,12 @@ merge the same siblings in an `update` finish at once. This module does no I/O.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
+from types import CoroutineType
 from typing import Any, Generic, NoReturn, TypeAlias, TypeVar, cast
 
 from kvclient._base.key_names import describe
@@ -97,6 +99,8 @@ class Format(Generic[T]):
         """Return a value as it is stored, or raise TypeError or InvalidRequest."""
         if value is DELETE:
             raise TypeError("kvclient.DELETE is only a result for modify and update: call delete()")
+        if type(value) is CoroutineType:
+            raise TypeError("the value is a coroutine: await it, and store its result")
         try:
             return (dump or self.dump)(value)
         except (ValueError, RecursionError) as error:
@@ -134,6 +138,10 @@ class Format(Generic[T]):
             return encode(checked_merge(merge, values))
 
         return merge_bytes
+
+    def for_reading(self) -> Format[T]:
+        """Return the format for a merge whose result is not stored, and so can drop no field."""
+        return replace(self, rewriter=None) if self.rewriter else self
 
     def decode_for_rewrite(
         self, key: Key, stored: Sequence[bytes]
@@ -288,16 +296,43 @@ def _refuse(value: object) -> NoReturn:
     )
 
 
+_ARRAYS = (list, tuple)
+_CONTAINERS = (dict, *_ARRAYS)
 _ENCODER = json.JSONEncoder(
     ensure_ascii=False, allow_nan=False, sort_keys=True, separators=(",", ":"), default=_refuse
 )
+_SUSPECT_KEY = re.compile(rb'\{"(?:[-0-9]|true"|false"|null")')
+"""Finds each object whose first key the encoder may have turned into text. The encoder cannot sort
+a mixture of str and other keys, so the first key stands for all.
+"""
 
 
 def _dump_json(value: Any) -> bytes:
     try:
-        return _ENCODER.encode(value).encode()
-    except TypeError:  # Dict keys of mixed types cannot be sorted, so first turn them into strings.
-        return _ENCODER.encode(json.loads(json.dumps(value, default=_refuse))).encode()
+        stored = _ENCODER.encode(value).encode()
+    except TypeError:
+        _require_text_keys(value)
+        raise
+    if _SUSPECT_KEY.search(stored):
+        _require_text_keys(value)
+    return stored
+
+
+def _require_text_keys(value: object) -> None:
+    """Raise TypeError if a dict at any depth has a key that is not a str."""
+    if isinstance(value, dict):
+        for key in value:
+            if not isinstance(key, str):
+                raise TypeError(
+                    f"a JSON view cannot store a dict key of type {type(key).__name__}, because it "
+                    "would be read back as a str: use str(key), or a view that knows the type of "
+                    "the keys, such as as_model(dict[int, int])"
+                ) from None
+        value = [*value.values()]
+    if isinstance(value, _ARRAYS):
+        for part in value:
+            if isinstance(part, _CONTAINERS):
+                _require_text_keys(part)
 
 
 def _is_equal_json(one: Any, other: Any) -> bool:

@@ -16,14 +16,14 @@ from contextlib import suppress
 from datetime import datetime
 from functools import lru_cache, partial
 from inspect import getattr_static
-from typing import Any, Generic, Literal, get_type_hints
+from typing import Any, Generic, Literal, cast, get_type_hints
 
 from kvclient._calls.formats import Format, T
 from kvclient._calls.unknown_fields import Original, UnknownField, original, unknown_fields
 
 try:
     from pydantic import BaseModel, PydanticUserError, TypeAdapter, ValidationError
-    from pydantic_core import PydanticSerializationError
+    from pydantic_core import PydanticSerializationError, SchemaValidator
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
         "as_model needs pydantic: install the client with the extra [models], or run: "
@@ -64,7 +64,10 @@ def _converter(model: Any) -> _Converter[Any]:
             f"as_model cannot convert {name}: {_unsupported_field(model)}make it and the classes "
             "of its fields dataclasses or pydantic models, or use as_codec"
         ) from error
-    return _Converter(model, adapter, name)
+    # With pydantic's cache, unrelated values would share strings, as only copies may.
+    config: Any = getattr(model, "model_config", None) or getattr(model, "__pydantic_config__", {})
+    validator = SchemaValidator(adapter.core_schema, config | {"cache_strings": False})
+    return _Converter(model, adapter, validator, name)
 
 
 def _unsupported_field(model: Any) -> str:
@@ -84,6 +87,7 @@ class _Converter(Generic[T]):
 
     model: type[T]
     adapter: TypeAdapter[T]
+    validator: SchemaValidator
     name: str
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -93,7 +97,7 @@ class _Converter(Generic[T]):
         """Return a stored value, or raise a ValueError that names the fields that do not fit."""
         text = stored.removeprefix(codecs.BOM_UTF8)
         try:
-            return self.adapter.validate_json(text, by_alias=True, by_name=True)
+            return cast("T", self.validator.validate_json(text, by_alias=True, by_name=True))
         except ValidationError as error:  # Its own message would show the values.
             raise ValueError(_describe(error)) from None
 
@@ -104,11 +108,12 @@ class _Converter(Generic[T]):
     def rewriter(self, stored: Sequence[bytes], values: Sequence[T]) -> Callable[[T], bytes]:
         """Return a `dump` that adds the fields of these stored values which the model lacks."""
         # Encoding `values` themselves would exhaust a field that is an iterator.
-        plains = [self._plain(self.load(text), warnings="none") for text in stored]
+        twins = [*map(self.load, stored)]
+        plains = [self._plain(twin, warnings="none") for twin in twins]
         documents = [*map(json.loads, stored)]
         if plains == documents:
             return self.dump
-        return partial(self._dump_successor, [*map(original, values, plains, documents)])
+        return partial(self._dump_successor, [*map(original, values, twins, plains, documents)])
 
     def _dump_successor(self, originals: Sequence[Original], value: T) -> bytes:
         plain, stored = self._encode(value)

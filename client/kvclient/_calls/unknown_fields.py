@@ -3,18 +3,32 @@
 In a rolling deploy, old code updates values that new code has written. The unknown fields are those
 that the stored JSON has, but the encoding of the decoded value has not.
 
-Unknown fields stay at the top level, and on a nested object that is the same, is equal, or has the
-same `id`. They never move to another object. The same object keeps them wherever it goes. An equal
-one, or one with the same id, must be in the same field or list, and its class must be the same.
+Unknown fields stay at the top level, and on a nested object that is the same, is a copy, is equal,
+or has the same `id`. They never move to another object. The same object and its copy keep them
+wherever they go. The other two must be in the same field or list, and have the same class.
 
-Without an id, a changed copy of an object cannot be told from another object. It inherits nothing,
-and the fields that it may have been meant to keep are reported as lost.
+A copy, such as `dataclasses.replace` and `model_copy` make, shares the values of its unchanged
+fields with its source. A value that decoding has created for one object can have come from nowhere
+else, so it proves where its new holder came from. None, small numbers and enum members prove
+nothing, because the whole program shares them.
+
+Any other object of the same class in the same place may be a copy or a replacement. It inherits
+nothing, and the fields that it may have been meant to keep are reported as lost.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence, Set
+from collections.abc import (
+    Callable,
+    Collection,
+    Hashable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+    Set,
+)
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -35,22 +49,27 @@ class Original:
     plain: Any
     unknown: dict[str, Any] = field(default_factory=dict)
     parts: dict[Any, Original] = field(default_factory=dict)
+    is_own: bool = False
+    """Whether decoding has created the value, so that nothing else in the program had it."""
 
 
-def original(value: Any, plain: Any, stored: Any) -> Original:
-    """Find the unknown fields of a value that was decoded from `stored`, and encodes as `plain`."""
-    found = Original(value, plain)
+def original(value: Any, twin: Any, plain: Any, stored: Any) -> Original:
+    """Find the unknown fields of a value that encodes as `plain`. The value and its twin were
+    decoded separately from `stored`.
+    """
+    found = Original(value, plain, is_own=value is not twin)
     if isinstance(plain, dict) and isinstance(stored, dict):
-        found.unknown = dict(stored)
+        found.unknown, twins = dict(stored), _fields(twin, plain)
         for name, part in _fields(value, plain).items():
             by_name = found.unknown.pop(name, None)
             stored_part = found.unknown.pop(_alias(value, name), by_name)
-            found.parts[name] = original(part, plain[name], stored_part)
+            found.parts[name] = original(part, twins[name], plain[name], stored_part)
     elif isinstance(plain, list) and isinstance(stored, list):
         places = _stored_places(plain, stored, is_ordered=not isinstance(_unwrapped(value), Set))
+        twin_elements = _elements(twin, plain)
         for at, part in enumerate(_elements(value, plain)):
             stored_part = stored[places[at]] if at in places else None
-            found.parts[at] = original(part, plain[at], stored_part)
+            found.parts[at] = original(part, twin_elements[at], plain[at], stored_part)
     return found
 
 
@@ -87,7 +106,12 @@ def unknown_fields(
     """Return the unknown fields that belong into `plain`, which is the JSON of a changed value, and
     the old objects that lose theirs although `value` may contain a changed copy of them.
     """
-    objects = [*map(_by_identity, originals)]
+    objects, doubtful = [*map(_by_identity, originals)], []
+    new_objects = [*_nested_objects(value, plain)]
+    for by_identity in objects:
+        copies, copied = _copies(by_identity, new_objects)
+        by_identity |= copies
+        doubtful += copied
     stored = {identity for each in objects for identity in each}
     matches = [
         match
@@ -98,9 +122,10 @@ def unknown_fields(
     ]
     certain = [each for each in matches if each.is_certain]
     kept = {id(each.old) for each in certain}
+    doubtful += [each.old for each in matches]
     return (
         [UnknownField(each.target, *item) for each in certain for item in each.old.unknown.items()],
-        [each.old for each in matches if each.old.unknown and id(each.old) not in kept],
+        [each for each in doubtful if each.unknown and id(each) not in kept],
     )
 
 
@@ -114,13 +139,60 @@ def _by_identity(old: Original) -> dict[int, Original]:
     return found
 
 
+def _nested_objects(value: Any, plain: Any) -> Iterator[Original]:
+    """Yield the parts of a value, at any depth, that encode as JSON objects."""
+    parts: Iterable[tuple[Any, Any]] = ()
+    if isinstance(plain, dict):
+        parts = zip(_fields(value, plain).values(), plain.values(), strict=True)
+    elif isinstance(plain, list):
+        parts = zip(_elements(value, plain), plain, strict=True)
+    for part, plain_part in parts:
+        if isinstance(plain_part, dict):
+            yield Original(part, plain_part)
+        yield from _nested_objects(part, plain_part)
+
+
+def _copies(
+    by_identity: Mapping[int, Original], new_objects: Sequence[Original]
+) -> tuple[dict[int, Original], list[Original]]:
+    """Find the new objects that hold values of old objects which are gone.
+
+    Returns:
+        The source of each certain copy, by the copy's identity, and all the sources. A copy is
+        certain if it has one source, is that source's only copy, and has the same `id`.
+    """
+    remaining = {id(each.value): each for each in new_objects}
+    holders = {
+        (type(old.value), name, id(part.value)): identity
+        for identity, old in by_identity.items()
+        if identity not in remaining
+        for name, part in old.parts.items()
+        if part.is_own
+    }
+    pairs = dict.fromkeys(
+        (identity, source)
+        for identity, new in remaining.items()
+        if identity not in by_identity
+        for name, part in _fields(new.value, new.plain).items()
+        if (source := holders.get((type(new.value), name, id(part))))
+    )
+    uses = Counter(identity for pair in pairs for identity in pair)
+    certain = {
+        copy: by_identity[source]
+        for copy, source in pairs
+        if uses[copy] == uses[source] == 1 and _id(remaining[copy]) == _id(by_identity[source])
+    }
+    return certain, [by_identity[source] for _, source in pairs]
+
+
 @dataclass(frozen=True, slots=True)
 class _Matcher:
     """Finds the successors of the objects of one stored value."""
 
     by_identity: Mapping[int, Original]
+    """The old objects, by their own identities and by those of their certain copies."""
     stored: Set[int]
-    """The identities of the objects of all siblings. None of them is a copy of another."""
+    """Those identities for all siblings. None of these objects can be a copy of any other."""
 
     def matches(
         self, before: Original | None, new: Original, *, is_top_level: bool = False
@@ -131,7 +203,8 @@ class _Matcher:
         if isinstance(plain, dict):
             if old is None or not isinstance(old.plain, dict) or type(value) is not type(old.value):
                 old = new
-            if is_top_level or any(rule(old) == rule(new) is not None for rule in _RULES):
+            is_known = is_top_level or id(value) in self.by_identity
+            if is_known or any(rule(old) == rule(new) is not None for rule in _RULES):
                 yield _Match(old, plain, is_certain=True)
             elif _id(old) != _id(new):
                 old = new  # The parts of another object are other objects too.

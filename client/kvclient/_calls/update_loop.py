@@ -30,7 +30,7 @@ from typing import Any, TypeAlias, TypeVar, cast
 from kvclient._base.key_names import Name
 from kvclient._base.randomness import RANDOM
 from kvclient._base.ttl import TTL, ExpiresAt, Lifetime
-from kvclient._calls import large_values, responses, validation
+from kvclient._calls import conditions, large_values, responses, validation
 from kvclient._calls.validation import Key, Value
 from kvclient._routing import kinds
 from kvclient._routing.operation import GET_EXPLAIN, PUT_EXPLICIT, Operation
@@ -123,7 +123,7 @@ def checked_change(call: str, old: object, new: ResultT) -> ResultT:
     return new
 
 
-def checked_merge(merge: Callable[[Sequence[ResultT]], ResultT], values: list[ResultT]) -> ResultT:
+def checked_merge(merge: Callable[[Sequence[Any]], ResultT], values: Sequence[object]) -> ResultT:
     """Call `merge`. Raise TypeError if it returns a coroutine, or a None that it was not given."""
     has_null = any(value is None for value in values)
     merged = merge(values)
@@ -193,6 +193,7 @@ def updated(
     quorum = 0 if is_read_optional else validation.quorum("r", r)
     level = validation.consistency_level(consistency, quorum or None)
     ttl_ms = validation.ttl_milliseconds(ttl)
+    keep_ttl = conditions.flag("keep_ttl", keep_ttl) or ttl is None
     update = _Update(keyspace, name, merge, quorum, level, ttl_ms, keep_ttl, make_resolvable)
     return update.steps(change, is_read_optional=is_read_optional)
 
@@ -272,7 +273,8 @@ class _Update:
     def _merge_concurrent(self, value: bytes | None, write: Operation) -> Steps[bytes | None]:
         """Merge the siblings of an acknowledged write, and return the key's last known value."""
         while write.error is None:
-            read = self._read(kinds.OPTIONAL_GET, self.quorum)
+            # A write follows only if this read finds siblings, and those come with their expiries.
+            read = self._read(kinds.OPTIONAL_GET, self.quorum, needs_expiry=False)
             yield read
             if read.error is not None:
                 break
@@ -290,9 +292,9 @@ class _Update:
             yield write
         return value
 
-    def _read(self, kind: kinds.Kind, quorum: int) -> Operation:
+    def _read(self, kind: kinds.Kind, quorum: int, *, needs_expiry: bool = True) -> Operation:
         # Only an explained read reports the expiry of a value without siblings.
-        flags = GET_EXPLAIN if self.keep_ttl else 0
+        flags = GET_EXPLAIN if self.keep_ttl and needs_expiry else 0
         return Operation(
             self.keyspace, self.key, kind, quorum=quorum, consistency=self.level, flags=flags
         )
@@ -317,7 +319,7 @@ def _latest_expiry(read: Operation) -> ExpiresAt | None:
 
 
 def _merged(merge: Merge, values: list[bytes]) -> bytes:
-    return _value_bytes(checked_merge(merge, [*values]))
+    return _value_bytes(checked_merge(merge, values))
 
 
 def _stored(value: Value | type[DELETE]) -> bytes | None:

@@ -127,7 +127,7 @@ def rows_of(
 ) -> Iterator[Row | Missing]:
     """Yield the rows to export. `timeout_s` applies to each page."""
     # Use `zip` rather than a generator, because a generator would end when the scan raises
-    # MultipleValues for one key.
+    # an error for one key.
     yield from _listed(zip(repeat(b""), keyspace.rows(prefix, timeout=timeout_s).read_ahead()))
     yield from _listed(keyspace.collection_rows(prefix, timeout=timeout_s).read_ahead())
 
@@ -138,6 +138,8 @@ def _listed(listing: Iterator[tuple[bytes, kvclient.Row]]) -> Iterator[Row | Mis
             collection, (key, value, expires_ms) = next(listing)
         except StopIteration:
             return
+        except kvclient.WrongType:
+            continue  # `member_rows` reads the typed keys.
         except kvclient.MultipleValues as several:
             why = f"{len(several.values)} concurrent values to merge: see `kvnode get --explain`"
             yield Missing(several.key or b"", why, several.collection or b"")

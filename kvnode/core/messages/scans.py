@@ -169,6 +169,8 @@ class ClientList(NamedTuple):
     """Whether the scan passes over lost ranges (kvnode.core.replica.lost_ranges)."""
     match: LeafMatch | None = None
     """As in `ClientGet`. The range must lie within one collection."""
+    with_typed_keys: bool = False
+    """Whether a scan for items returns the typed keys too, which have no value."""
 
 
 class ListedKey(NamedTuple):
@@ -183,7 +185,7 @@ class ListedKey(NamedTuple):
     expires_ms: int = 0
     confidence: int = 0
     key_type: KeyType | None = None
-    """The type of a typed key. Only a scan for keys returns such a key."""
+    """The type of a typed key. A scan for items returns such a key only on request."""
 
 
 class ListResult(NamedTuple):

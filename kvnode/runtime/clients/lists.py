@@ -31,7 +31,7 @@ def decode_scan(wire: kv_pb2.ListRequest) -> ScanRequest:
         wire.reverse, wire.limit, wire.cursor, wire.r, wire.with_entries, wire.bare,
         consistency=wire.consistency or ("" if wire.region else Consistency.GLOBAL),
         region=wire.region, first_token=wire.first_token, end_token=wire.end_token,
-        epoch=wire.epoch,
+        epoch=wire.epoch, with_typed_keys=wire.with_typed_keys,
     )  # fmt: skip
 
 
@@ -66,6 +66,8 @@ def _add_rows(
                 entry.key, entry.value, entry.context = key, row.value, row.context
                 entry.timestamp, entry.expires_ms = row.timestamp, row.expires_ms
                 entry.confidence = row.confidence  # type: ignore[assignment]
+                if row.key_type is not None:
+                    entry.type = row.key_type.word
                 if request.with_entries:
                     entry.collection = decode_key(row.key).partition_part
         case ScanDetail.RECORDS:

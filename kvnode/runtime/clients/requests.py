@@ -176,6 +176,8 @@ class ScanRequest(NamedTuple):
     """As in `Read`. A scan for whole records, which is a backup's, always passes over a loss."""
     match: LeafMatch | None = None
     """As in `Read`. It needs a collection."""
+    with_typed_keys: bool = False
+    """As in `ClientList`."""
 
 
 class ScanResult(NamedTuple):

@@ -74,6 +74,7 @@ def build_scan(
         is_use=request.is_use, held_latches=request.held_latches,
         awaits_commands=not (request.collection or span.is_entries_only),
         accepts_loss=request.accepts_loss or what is ScanDetail.RECORDS, match=request.match,
+        with_typed_keys=request.with_typed_keys,
     )  # fmt: skip
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
@@ -15,6 +16,7 @@ import pytest
 import kvclient
 from kvclient._api import async_update_queue
 from kvclient.merges import add_members, members_of, merge_sets
+from tests.support.clients.listings import plain_rows
 from tests.support.processes.nodes import Nodes
 
 pytestmark = pytest.mark.slow
@@ -103,3 +105,22 @@ def test_an_update_keeps_the_fields_that_its_model_lacks_and_a_put_does_not(trio
         assert db.as_json()["eve"] == {"name": "Eva", "city": "Rome"}
         db.as_model(User).put("eve", user)
         assert db.as_json()["eve"] == {"name": "Eva"}
+
+
+def test_an_update_keeps_the_expiry_and_a_put_replaces_it(trio):
+    with trio.client() as db:
+        db.put("session", b"1", ttl=600)
+        db.as_json().update("session", lambda visits: visits + 1, merge=max)
+        assert 0 < db.ttl("session") <= 601
+        db.put("session", b"1")
+        assert db.ttl("session") == math.inf
+
+
+def test_a_copy_by_rows_stops_at_a_typed_key(trio):
+    with trio.client() as db:
+        db.put("copied:value", b"1")
+        db.hash("copied:hash").put("field", b"2")
+        with pytest.raises(kvclient.WrongType) as raised:
+            list(db.rows("copied:"))
+        assert raised.value.key == b"copied:hash"
+        assert plain_rows(db.rows("copied:")) == [(b"copied:value", b"1", 0)]

@@ -12,6 +12,7 @@ from kvclient.testing import Cluster
 from kvnode.cli.backup.large_values import with_all_parts
 from kvnode.cli.main import main
 from kvnode.core.versions.saved import saved_contents
+from tests.support.clients.listings import plain_rows
 from tests.support.clients.resp import Error, RespClient
 from tests.support.scale import scaled
 
@@ -49,7 +50,7 @@ async def backed_up(cluster):
 def check_listings(cluster, db, redis, folder):
     assert {*redis("KEYS k:*")} == {*db.keys("k:")} == {*ROWS}
     assert redis("DBSIZE") >= len(ROWS)
-    assert dict(db.items("k:")) == {b"k:text": b"v", b"k:count": b"1"}
+    assert dict(plain_rows(db.items("k:"))) == {b"k:text": b"v", b"k:count": b"1"}
     assert Counter(key for key in asyncio.run(backed_up(cluster)) if key in ROWS) == ROWS
     options, file = ["--seeds", cluster.seeds, "--timeout", "60"], folder / "out"
     assert main(["export", "k:", "--out", str(file), *options]) == 0

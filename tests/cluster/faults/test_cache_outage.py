@@ -16,6 +16,7 @@ import kvclient
 from bench.cache_trace import MEAN_BYTES, TINY, KvnodeCache, requests
 from bench.usage import resident_mib
 from kvclient.testing import Cluster
+from tests.support.clients.listings import plain_rows
 from tests.support.measurements import report_measurements
 from tests.support.processes import tiny_store
 from tests.support.processes.nodes import until, wait_for_topology
@@ -121,10 +122,11 @@ def test_a_cache_outlasts_an_outage(store):
                 values = {
                     key: value for key, value in consumer.view.items() if type(value) is bytes
                 }
-                return {*consumer.view} == {*space.keys()} and values == dict(space.items())
+                stored = dict(plain_rows(space.items()))
+                return {*consumer.view} == {*space.keys()} and values == stored
 
             until(is_consumer_equal, within_s=WITHIN_S, what="a consumer that equals the store")
-            application.check_all(dict(space.items()))
+            application.check_all(dict(plain_rows(space.items())))
             evictions = sum(
                 each.keyspaces["cache"]["evictions"] for each in db.status(timeout=60).values()
             )

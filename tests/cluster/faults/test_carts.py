@@ -230,7 +230,7 @@ def test_every_read_finds_a_change_that_survived_a_concurrent_delete_or_expiry(t
 
     def remove(db, name, cart):
         if cart.startswith("deleted"):
-            db.keyspace(name).update(cart, lambda _: None, merge=max, r=0)
+            db.keyspace(name).update(cart, lambda _: kvclient.DELETE, merge=max, r=0)
         else:
             change(db, name, add_members("figs"), cart, r=0, ttl=0.001)
 

@@ -18,6 +18,7 @@ import pytest
 from kvclient import Right
 from kvnode.cli.backup.folder import BackupFolder
 from kvnode.cli.backup.resume import rounds_of
+from tests.support.clients.listings import plain_rows
 from tests.support.processes.commands import run, start
 from tests.support.processes.nodes import finished, until
 from tests.support.processes.operator import REMOTE, Operator, three_nodes
@@ -61,8 +62,8 @@ def state(db):
     return {
         "settings": dict(db.topology.keyspaces),
         "users": db.users(),
-        "default": sorted(db.rows()),
-        "bulk": sorted(bulk.rows()),
+        "default": sorted(plain_rows(db.rows())),
+        "bulk": sorted(plain_rows(bulk.rows())),
         "typed keys": [typed_data.contents(each) for each in (db, bulk)],
         "room": list(bulk.collection("room").rows()),
         "siblings": {one.value for one in db.keyspace("carts").get_record("torn").siblings},

@@ -615,7 +615,7 @@ class ScanCoordinator:
                 part.end_before(key, result._replace(id=page.request.id))
             else:
                 assert isinstance(result, GetResult)
-                part.take_read(key, result, page.request.what, self._wall_ms)
+                part.take_read(key, result, page.request, self._wall_ms)
                 if may_return(part, key, result, self._wall_ms):
                     self._read_again(page, part, [key])
                 if page.is_over(self._now) and not page.latched_reads:

@@ -234,17 +234,20 @@ class PagePart:
         self.rows = dict(islice(self.rows.items(), count))
         self.place = StorageKey(key + b"\x00") if self.span.is_reverse else key
 
-    def take_read(self, key: StorageKey, result: GetResult, what: ScanDetail, now_ms: int) -> None:
+    def take_read(
+        self, key: StorageKey, result: GetResult, request: ClientList, now_ms: int
+    ) -> None:
         """Store the result of a key's quorum read in `rows`, or remove the key if it does not
         exist.
         """
         assert self.rows is not None
+        what = request.what
         if what is ScanDetail.RECORDS:
             self.rows[key] = record_row(key, self.records[key], result.timestamp, now_ms)
         elif result.value is None:
             del self.rows[key]
         elif result.detail and result.detail.header and (key_type := type_in(result.value)):
-            if what is ScanDetail.ITEMS:
+            if what is ScanDetail.ITEMS and not request.with_typed_keys:
                 del self.rows[key]
             else:
                 self.rows[key] = ListedKey(key, expires_ms=result.expires_ms, key_type=key_type)

@@ -66,6 +66,12 @@ def test_export_reports_an_unexportable_key_and_continues(
     assert [type(row) for row in rows] == [Missing, Missing, Row]
 
 
+def test_the_listing_of_values_continues_after_a_typed_key() -> None:
+    rows = exported([kvclient.WrongType("a hash"), kvclient.Row(b"a", b"1", 0)])
+
+    assert rows == [Row(b"a", b"1", 0)]
+
+
 def test_export_stops_if_the_cluster_is_unavailable() -> None:
     with pytest.raises(kvclient.Unavailable):
         exported([kvclient.Unavailable("nobody is there")])

@@ -112,11 +112,6 @@ def test_a_timedelta_is_checked_like_its_number_of_seconds():
             validation.ttl_milliseconds(wrong)
 
 
-def test_a_json_view_accepts_keys_of_different_types(db):
-    db.as_json().put("j", {"a": 3, 1: 2})
-    assert db.get("j") == b'{"1":2,"a":3}'
-
-
 def test_an_uncertain_update_is_not_safe_to_repeat(db, cluster):
     def stop_nodes(_):
         for node in cluster.nodes:

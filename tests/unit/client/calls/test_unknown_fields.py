@@ -2,12 +2,16 @@
 
 import json
 from dataclasses import dataclass, replace
+from typing import Generic, Literal, TypeVar
 
 import pytest
 from pydantic import BaseModel, Field, field_validator, model_validator
+from typing_extensions import TypedDict
 
 from kvclient._calls.models import model_format
 from kvclient.errors import InvalidRequest
+
+T = TypeVar("T")
 
 
 @dataclass
@@ -22,6 +26,7 @@ class Note:
 
 
 TEA, FIGS = {"item": "tea", "count": 1, "price": 3}, {"item": "figs", "count": 1, "price": 5}
+NONE = {"count": 0}
 
 
 def updated(model, stored, change):
@@ -38,6 +43,9 @@ def renamed(lines):
     [
         (lambda old: old[::-1], [FIGS, TEA]),
         (lambda old: [replace(old[1])], [FIGS]),
+        (lambda old: [replace(old[1], count=2)], [FIGS | {"count": 2}]),
+        (lambda old: [replace(x, count=0) for x in old[::-1]], [FIGS | NONE, TEA | NONE]),
+        (lambda old: [*old, Line(old[0].item, 2)], [TEA, FIGS, {"item": "tea", "count": 2}]),
         (lambda old: [Line("milk"), *old], [{"item": "milk", "count": 1}, TEA, FIGS]),
         (renamed, [FIGS | {"item": "dates"}]),
     ],
@@ -120,7 +128,7 @@ ADMIN = {"id": 1, "name": "ada", "home": PARIS | {"floor": 3}, "is_admin": True}
         (lambda _: Owner(1, "eve"), ADMIN | {"name": "eve"}),
         (lambda _: Owner(2), {"id": 2, "name": "ada", "home": PARIS}),
         (lambda _: Owner(None), {"id": None, "name": "ada", "home": PARIS}),
-        (lambda old: replace(old, id=2), {"id": 2, "name": "ada", "home": ADMIN["home"]}),
+        (lambda old: replace(old, name="eve"), ADMIN | {"name": "eve"}),
     ],
 )
 def test_unknown_fields_stay_only_on_an_object_that_is_the_same_equal_or_has_the_same_id(
@@ -198,3 +206,82 @@ def test_a_merge_may_choose_a_sibling_but_not_drop_the_fields_of_a_possible_copy
     assert json.loads(merge("k", lambda values: values[1])(siblings)) == {"a": {"city": "Rome"}}
     with pytest.raises(InvalidRequest, match="floor"):
         merge("k", lambda _: {"a": Address("Oslo")})(siblings)
+
+
+@dataclass(frozen=True)
+class Place:
+    street: str
+    city: str
+    kind: Literal["home", "work"] = "home"
+
+
+class PlaceModel(BaseModel):
+    street: str
+    city: str
+    kind: Literal["home", "work"] = "home"
+
+
+class PlaceDict(TypedDict):
+    street: str
+    city: str
+    kind: str
+
+
+@dataclass(frozen=True)
+class Parcel(Generic[T]):
+    to: T
+
+
+PLACE = {"street": "Rue Haute", "city": "Paris", "kind": "home", "floor": 3}
+COPIES = [
+    (Place, lambda old: replace(old, city="Rome")),
+    (PlaceModel, lambda old: old.model_copy(update={"city": "Rome"})),
+    pytest.param(PlaceModel, lambda x: x.model_copy(update={"city": "Rome"}, deep=True), id="deep"),
+    (PlaceDict, lambda old: old | {"city": "Rome"}),
+]
+
+
+@pytest.mark.parametrize(("model", "copied"), COPIES)
+def test_a_changed_copy_keeps_the_fields_of_its_source(model, copied):
+    moved = PLACE | {"city": "Rome"}
+    assert updated(Parcel[model], {"to": PLACE}, lambda old: replace(old, to=copied(old.to))) == {
+        "to": moved
+    }
+    stored = {"old": [PLACE | {"floor": 1}, PLACE], "new": []}
+    assert updated(dict[str, list[model]], stored, lambda x: {"new": [copied(x["old"][1])]}) == {
+        "new": [moved]
+    }
+
+
+@pytest.mark.parametrize("model", [Place, PlaceModel])
+def test_an_object_that_merely_has_some_equal_values_inherits_nothing(model):
+    other = model_format(model).decode("other", b'{"street":"Rue Basse","city":"Paris"}')
+    for new in (other, model(street="Rue Basse", city="Paris")):
+        with pytest.raises(InvalidRequest, match="floor"):
+            updated(Parcel[model], {"to": PLACE}, lambda _, new=new: Parcel(new))
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        pytest.param(lambda old: [replace(old[0], city=x) for x in ("Rome", "Oslo")], id="split"),
+        pytest.param(lambda old: [Place(old[0].street, old[1].city, "work")], id="joined"),
+    ],
+)
+def test_copies_that_do_not_pair_with_their_sources_are_refused(change):
+    with pytest.raises(InvalidRequest, match="floor"):
+        updated(list[Place], [PLACE, PLACE | {"floor": 1}], change)
+
+
+def test_a_copy_with_another_id_is_refused():
+    with pytest.raises(InvalidRequest, match="is_admin"):
+        updated(list[Owner], [ADMIN], lambda old: [replace(old[0], id=2)])
+
+
+def test_an_object_can_be_replaced_after_it_has_been_removed():
+    model = Parcel[Place | None]
+    emptied = updated(model, {"to": PLACE, "weight": 2}, lambda _: Parcel(None))
+    assert updated(model, emptied, lambda _: Parcel(Place("Via Alta", "Rome"))) == {
+        "to": {"street": "Via Alta", "city": "Rome", "kind": "home"},
+        "weight": 2,
+    }

@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 import random
 from collections.abc import Sequence
+from functools import partial
 
 import pytest
 
-from kvclient import DELETE
+from kvclient import DELETE, ExpiresAt
 from kvclient._calls import validation
 from kvclient._calls.update_loop import Change, Steps, merged_value, put_keeping_ttl, updated
 from kvclient._routing import kinds
@@ -32,6 +33,7 @@ class Key:
     def __init__(self) -> None:
         self.versions: dict[int, bytes | None] = {}
         self.write_ids = {}
+        self.expiries = {}
         self.count = 0
 
     def finish(self, operation: Operation) -> None:
@@ -42,6 +44,7 @@ class Key:
             self.count += 1
             assert operation.kind.is_mergeable
             operation.write_id = self.write_ids[self.count] = b"%d" % self.count
+            self.expiries[self.count] = getattr(operation.ttl_ms, "expires_ms", 0)
             is_deletion = operation.kind is kinds.MERGEABLE_DELETE
             self.versions[self.count] = None if is_deletion else operation.value
             return
@@ -57,6 +60,7 @@ class Key:
                         value=value or b"",
                         tombstone=value is None,
                         write_id=self.write_ids.get(number),
+                        expires_ms=self.expiries.get(number),
                     )
                     for number, value in self.versions.items()
                 ]
@@ -287,3 +291,67 @@ def test_the_error_for_a_full_value_recommends_a_hash():
     steps = updated("d", "k", lambda _: bytes(validation.VALUE_BYTES + 1), merge=union)
     with pytest.raises(InvalidRequest, match=r"hash\(key\)"):
         finished(Key(), steps)
+
+
+SOON, LATER = 4_000_000_000_000, 4_100_000_000_000
+
+
+def written_ttls(key, steps):
+    ttls = []
+    for operation in steps:
+        key.finish(operation)
+        ttls += [operation.ttl_ms] * operation.is_put
+    return ttls
+
+
+@pytest.mark.parametrize(
+    ("options", "when_created", "when_changed"),
+    [
+        ({}, 0, ExpiresAt(SOON)),
+        ({"r": 0}, 0, ExpiresAt(SOON)),
+        ({"ttl": 60}, 60_000, 60_000),
+        ({"ttl": 60, "keep_ttl": True}, 60_000, ExpiresAt(SOON)),
+    ],
+)
+def test_an_update_keeps_the_expiry_unless_it_is_given_a_ttl(options, when_created, when_changed):
+    key, update = Key(), partial(updated, "d", "k", adding("a"), merge=union, **options)
+    assert written_ttls(key, update()) == [when_created]  # 0 is the keyspace's default.
+    key.expiries[1] = SOON
+    assert written_ttls(key, update()) == [when_changed]
+
+
+def test_an_update_without_a_quorum_keeps_the_expiry_that_one_node_has():
+    key = Key()
+    finished(key, updated("d", "k", adding("a"), merge=union, ttl=ExpiresAt(SOON)))
+    steps = updated("d", "k", adding("b"), merge=union, r=0)
+    next(steps).error = Unavailable("too few replicas")
+    assert written_ttls(key, steps) == [ExpiresAt(SOON)]
+
+
+def test_the_write_that_merges_concurrent_updates_keeps_their_latest_expiry():
+    key = Key()
+    finished(key, updated("d", "k", adding("a"), merge=union, ttl=ExpiresAt(SOON)))
+    steps = updated("d", "k", adding("b"), merge=union)
+    key.finish(next(steps))
+    finished(key, updated("d", "k", adding("c"), merge=union, ttl=ExpiresAt(LATER)))
+    assert written_ttls(key, steps) == [ExpiresAt(SOON), ExpiresAt(LATER)]
+
+
+def test_a_merge_that_returns_nothing_does_not_delete_a_crowded_key():
+    key = Key()
+    finished(key, updated("d", "k", adding("a"), merge=union))
+    steps = updated("d", "k", adding("b"), merge=lambda _: None)
+    key.finish(next(steps))
+    next(steps).error = crowded(InvalidRequest)
+    with pytest.raises(TypeError):
+        finished(key, steps)
+    assert [*key.versions.values()] == [b"a"]
+
+
+def test_a_merge_that_returns_nothing_after_the_change_was_written_is_uncertain():
+    key, steps = Key(), updated("d", "k", adding("b"), merge=lambda _: None)
+    key.finish(next(steps))
+    finished(key, updated("d", "k", adding("a"), merge=union))
+    with pytest.raises(Uncertain):
+        finished(key, steps)
+    assert [*key.versions.values()] == [b"a", b"b"]

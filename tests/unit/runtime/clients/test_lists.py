@@ -10,6 +10,7 @@ import pytest
 from kvnode.core.constants import PAGE_KEYS
 from kvnode.core.keys import encode_key
 from kvnode.core.messages.scans import ClientList, ListedKey, ListResult, ScanDetail
+from kvnode.core.typed_keys import KeyType
 from kvnode.core.versions.record import encode
 from kvnode.core.versions.saved import SavedVersion, packed
 from kvnode.core.writes.put import Delete, Put
@@ -84,6 +85,14 @@ def test_collection_entries_are_listed_by_their_entry_key() -> None:
     first = reported.entries[0]
     assert (first.value, first.context, first.timestamp, first.expires_ms) == (b"v", b"c", 3, 4)
     assert (first.confidence, reported.count) == (1, 2)
+
+
+def test_a_typed_key_among_items_is_listed_with_its_type() -> None:
+    request = asked(what=ScanDetail.ITEMS, with_typed_keys=True)
+    assert request.with_typed_keys
+    rows = (ListedKey(encode_key("default", b"k"), key_type=KeyType.SET),)
+    (entry,) = encode_page(validator(), request, ListResult(1, rows, 1, b"")).entries
+    assert (entry.key, entry.type) == (b"k", "set")
 
 
 def test_each_collection_is_listed_once_and_the_cursor_skips_its_rest() -> None:
