@@ -51,6 +51,7 @@ SOURCES = (
     "_calls/async_connection_base.py",
     "_calls/async_emptied_keys.py",
     "_calls/async_feed_reader.py",
+    "_calls/async_one_pass.py",
     "_calls/async_scan_iterators.py",
     "testing/call_faults/async_interceptor.py",
 )
@@ -62,7 +63,7 @@ _RULES = (
     (r"\basync_(?=[a-z])", ""),
     (r"\bAsync(?=[A-Z])", ""),
     (r"\bStopAsyncIteration\b", "StopIteration"),
-    (r"\b(__)?a(iter|next|enter|exit)(__)?\b", r"\1\2\3"),
+    (r"\b(__)?a(iter|next|enter|exit|close)(__)?\b", r"\1\2\3"),
     (r"\bAwaitable\[((?:[^][]|\[[^][]*\])*)\]", r"\1"),
 )
 # Python 3.12 and later split an f-string into several tokens.

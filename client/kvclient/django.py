@@ -11,6 +11,7 @@ import math
 import operator
 import pickle
 import re
+import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TypeVar
 
@@ -30,6 +31,7 @@ from kvclient._calls.keyspace_view import DEFAULT_TIMEOUT_S
 from kvclient.bounds import KEY_BYTES, TTL_S
 from kvclient.errors import ConditionFailed, InvalidRequest, KVError
 from kvproto.formats.conditional import NUMBER_MAX, NUMBER_MIN
+from kvproto.formats.expiry import is_unix_time
 from kvproto.text.url import from_environment
 
 __all__ = ["KvnodeCache", "SessionStore"]
@@ -235,6 +237,11 @@ class KvnodeCache(BaseCache):  # type: ignore[misc]
     def _ttl(self, timeout: Any) -> float:
         """Convert a timeout to seconds: 0 if the value expires at once, and infinity for never."""
         seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+        if seconds is not None and is_unix_time(seconds, time.time()):
+            raise InvalidRequest(
+                f"timeout is a duration, but {seconds:.0f} looks like a Unix time: pass the "
+                "seconds that remain, or None for no expiry"
+            )
         return math.inf if seconds is None or seconds > TTL_S else max(0.0, float(seconds))
 
 

@@ -11,10 +11,12 @@ import math
 import os
 import re
 import signal
+import time
 from collections.abc import Callable
 from datetime import UTC, tzinfo
 
 from kvnode.cli.errors import nearest
+from kvproto.formats.expiry import is_unix_time
 from kvproto.text.address import read_address
 from kvproto.text.url import ClusterURL, read_url
 
@@ -63,6 +65,18 @@ seconds = number_above_0("seconds")
 def key(text: str) -> bytes:
     """Return a key as the exact bytes of the command-line argument."""
     return os.fsencode(text)
+
+
+def prefix(text: str) -> bytes:
+    r"""Parse a prefix that selects keys. It is no pattern, so a final `*` is written `\*`."""
+    if text.endswith("\\*"):
+        return key(text[:-2] + "*")
+    if text.endswith("*"):
+        raise argparse.ArgumentTypeError(
+            f"{text!r} looks like a pattern, but a prefix is literal: leave out the *, or write "
+            f"'{text[:-1]}\\*' if it is a part of the keys"
+        )
+    return key(text)
 
 
 def address(text: str) -> str:
@@ -130,8 +144,11 @@ def encoding(text: str) -> str:
 
 
 def seconds_or_never(text: str) -> float:
-    """Parse a positive number of seconds, or "never" as infinity."""
-    return math.inf if text.casefold() == "never" else seconds(text)
+    """Parse a TTL: a positive number of seconds, or "never" as infinity."""
+    ttl = math.inf if text.casefold() == "never" else seconds(text)
+    if is_unix_time(ttl, time.time()):
+        raise _expected("the seconds that remain, and not a Unix time", text)
+    return ttl
 
 
 def time_zone(text: str) -> tzinfo:

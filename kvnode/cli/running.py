@@ -11,7 +11,6 @@ from __future__ import annotations
 import io
 import os
 import sys
-import warnings
 
 from kvnode.cli import interrupts
 
@@ -61,8 +60,6 @@ def run(words: list[str]) -> int:
             # gRPC's log lines add nothing to the CLI's own error message.
             os.environ["GRPC_VERBOSITY"] = "NONE"
         _open_streams()
-        # The commands' own output says these things.
-        warnings.filterwarnings("ignore", r"scans take no patterns|touch\(\) without ttl=")
         from kvnode.cli import dispatch, errors  # noqa: PLC0415 (after the signal handlers)
 
     try:

@@ -29,7 +29,8 @@ class Right:
         role: `read`, `write` or `admin`. An admin may change the cluster or the keyspace, and also
             read and write there.
         keyspace: The keyspace to which it applies. None means all, including future ones.
-        prefix: It applies only to keys and collection names that begin with this.
+        prefix: It applies only to keys and collection names that begin with this. It is not a
+            pattern, and only bytes may end in `*`.
     """
 
     role: Role
@@ -68,7 +69,7 @@ def _right(given: Right | Role) -> pb.Right:
         raise TypeError(f"a right must be a Right or a str, got {type(given).__name__}")
     if right.role not in get_args(Role):
         raise InvalidRequest(f"role must be read, write or admin, got {right.role!r}")
-    prefix = validation.key_bytes(right.prefix) if right.prefix else b""
+    prefix = validation.prefix_bytes(right.prefix)
     return pb.Right(role=right.role, keyspace=right.keyspace or "", prefix=prefix)
 
 

@@ -13,7 +13,8 @@ from typing import Any
 from kvclient._api.async_cache_miss import range_marker
 from kvclient._api.async_claims import AsyncClaims
 from kvclient._api.async_typed import AsyncTypedKeys
-from kvclient._base.advice import CollectionAdvice, warn_of_pattern
+from kvclient._api.mixins import AsyncCollectionAccess
+from kvclient._base.advice import refuse_lone_bound
 from kvclient._calls import responses, validation
 from kvclient._calls.async_connection import AsyncConnection
 from kvclient._calls.async_scan_iterators import AsyncListing
@@ -22,16 +23,19 @@ from kvclient._calls.formats import JSON, TEXT, Format, T, codec_format, decode_
 from kvclient._calls.scan_position import Watch
 from kvclient._calls.validation import Key
 from kvclient._sessions.session import Session
-from kvclient.errors import KVError, Uncertain
+from kvclient.errors import KVError
 from kvclient.results import Claimed
 from kvproto import kv_pb2 as pb
 
 
-class AsyncCollection(CollectionAdvice, AsyncClaims):
+class AsyncCollection(AsyncCollectionAccess, AsyncClaims):
     """A named set of keys in one partition, sorted by their bytes, that supports range scans.
 
     Get one from a keyspace's `collection` method. A scan returns a key that exists throughout the
     scan exactly once, and may or may not return a key that is written or deleted meanwhile.
+
+    `keys`, `count` and `delete_range` raise TypeError for a single unnamed bound: pass `prefix=` or
+    `start=`. With the blocking client, a collection is true if it has an entry.
     """
 
     def __init__(self, port: AsyncConnection, name: str, session: Session | None, key: Key) -> None:
@@ -119,7 +123,7 @@ class AsyncCollection(CollectionAdvice, AsyncClaims):
             start: The first key, inclusive. None means no bound.
             end: The end key, exclusive. None means no bound, and an empty key matches nothing.
             prefix: Include only the keys that begin with this.
-            reverse: List the last key first.
+            reverse: List the last key first. `start` is still the lower bound.
             limit: The maximum number of rows. None means all.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
@@ -143,9 +147,6 @@ class AsyncCollection(CollectionAdvice, AsyncClaims):
     def items(self, prefix: Key = b"") -> AsyncListing[tuple[bytes, bytes]]:
         """List the keys with their values, in the order of the keys' bytes.
 
-        The first argument is a prefix here, but a start key in `range`, `keys`, `count` and
-        `delete_range`. Pass it by keyword.
-
         Args:
             prefix: Include only the keys that begin with this.
 
@@ -159,6 +160,7 @@ class AsyncCollection(CollectionAdvice, AsyncClaims):
         """
         return self.range(prefix=prefix)
 
+    @refuse_lone_bound
     def keys(
         self,
         start: Key | None = None,
@@ -178,7 +180,7 @@ class AsyncCollection(CollectionAdvice, AsyncClaims):
             start: The first key, inclusive. None means no bound.
             end: The end key, exclusive. None means no bound, and an empty key matches nothing.
             prefix: Include only the keys that begin with this.
-            reverse: List the last key first.
+            reverse: List the last key first. `start` is still the lower bound.
             limit: The maximum number of rows. None means all.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
@@ -197,6 +199,7 @@ class AsyncCollection(CollectionAdvice, AsyncClaims):
         )
         return self._keys_of(request, validation.row_limit(limit), cursor, timeout)
 
+    @refuse_lone_bound
     async def count(
         self,
         start: Key | None = None,
@@ -230,6 +233,7 @@ class AsyncCollection(CollectionAdvice, AsyncClaims):
         )
         return await self._count_of(request, timeout, watch)
 
+    @refuse_lone_bound
     async def delete_range(
         self,
         start: Key | None = None,
@@ -290,13 +294,9 @@ class AsyncCollection(CollectionAdvice, AsyncClaims):
 
         Raises:
             KVError: A request failed. Some entries may be gone; call it again to delete the rest.
-                The `resolve` of an Uncertain does that too.
+                That also deletes entries that were put since, so `resolve` refuses to do it.
         """
-        try:
-            await self.delete_range(timeout=timeout)
-        except Uncertain as error:
-            error.resolver = lambda left_s: self.clear(timeout=left_s)
-            raise
+        await self.delete_range(timeout=timeout)
 
     async def claim(self, *, timeout: float | None = None) -> Claimed[bytes, bytes] | None:
         """Remove one of the first entries and return it. Each entry goes to at most one caller.
@@ -330,7 +330,7 @@ class AsyncCollection(CollectionAdvice, AsyncClaims):
         consistency: str | None,
         reverse: bool = False,
     ) -> pb.ListRequest:
-        request = validation.listing(
+        return validation.listing(
             self._name,
             what,
             r,
@@ -340,12 +340,9 @@ class AsyncCollection(CollectionAdvice, AsyncClaims):
             bounds=bounds,
             is_reverse=reverse,
         )
-        if bounds[1] is None:  # A keyspace's methods take a prefix where these take the start.
-            warn_of_pattern(request.start)
-        return request
 
 
-class AsyncTypedCollection(CollectionAdvice, AsyncTypedKeys[T]):
+class AsyncTypedCollection(AsyncCollectionAccess, AsyncTypedKeys[T]):
     """A typed view of a collection, from `as_text`, `as_json`, `as_model` or `as_codec`.
 
     Attributes:
@@ -384,7 +381,7 @@ class AsyncTypedCollection(CollectionAdvice, AsyncTypedKeys[T]):
             start: The first key, inclusive. None means no bound.
             end: The end key, exclusive. None means no bound, and an empty key matches nothing.
             prefix: List only the keys that begin with this.
-            reverse: List the last key first.
+            reverse: List the last key first. `start` is still the lower bound.
             limit: The greatest number of rows. None means all.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
@@ -413,6 +410,7 @@ class AsyncTypedCollection(CollectionAdvice, AsyncTypedKeys[T]):
         )
         return listing.decoded(self._format.decode_item, self._format.decode_siblings)
 
+    @refuse_lone_bound
     def keys(
         self,
         start: Key | None = None,
@@ -432,7 +430,7 @@ class AsyncTypedCollection(CollectionAdvice, AsyncTypedKeys[T]):
             start: The first key, inclusive. None means no bound.
             end: The end key, exclusive. None means no bound, and an empty key matches nothing.
             prefix: List only the keys that begin with this.
-            reverse: List the last key first.
+            reverse: List the last key first. `start` is still the lower bound.
             limit: The greatest number of rows. None means all.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.

@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Generic
 
+from kvclient._calls.async_one_pass import async_one_pass
 from kvclient._calls.feed_pages import changes_request
 from kvclient._calls.feed_results import ChangePage, KeyT
 from kvclient._calls.formats import T
@@ -66,6 +67,7 @@ class AsyncFeed(Generic[KeyT, T]):
         )  # fmt: skip
         return await self._read_changes(request, timeout)
 
+    @async_one_pass
     async def watch(
         self,
         prefix: Key = b"",

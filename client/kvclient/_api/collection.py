@@ -13,8 +13,9 @@ from typing import Any
 
 from kvclient._api.cache_miss import range_marker
 from kvclient._api.claims import Claims
+from kvclient._api.mixins import CollectionAccess
 from kvclient._api.typed import TypedKeys
-from kvclient._base.advice import CollectionAdvice, warn_of_pattern
+from kvclient._base.advice import refuse_lone_bound
 from kvclient._calls import responses, validation
 from kvclient._calls.batches import RANGE_DELETE_KEYS
 from kvclient._calls.connection import Connection
@@ -23,16 +24,19 @@ from kvclient._calls.scan_iterators import Listing
 from kvclient._calls.scan_position import Watch
 from kvclient._calls.validation import Key
 from kvclient._sessions.session import Session
-from kvclient.errors import KVError, Uncertain
+from kvclient.errors import KVError
 from kvclient.results import Claimed
 from kvproto import kv_pb2 as pb
 
 
-class Collection(CollectionAdvice, Claims):
+class Collection(CollectionAccess, Claims):
     """A named set of keys in one partition, sorted by their bytes, that supports range scans.
 
     Get one from a keyspace's `collection` method. A scan returns a key that exists throughout the
     scan exactly once, and may or may not return a key that is written or deleted meanwhile.
+
+    `keys`, `count` and `delete_range` raise TypeError for a single unnamed bound: pass `prefix=` or
+    `start=`. With the blocking client, a collection is true if it has an entry.
     """
 
     def __init__(self, port: Connection, name: str, session: Session | None, key: Key) -> None:
@@ -120,7 +124,7 @@ class Collection(CollectionAdvice, Claims):
             start: The first key, inclusive. None means no bound.
             end: The end key, exclusive. None means no bound, and an empty key matches nothing.
             prefix: Include only the keys that begin with this.
-            reverse: List the last key first.
+            reverse: List the last key first. `start` is still the lower bound.
             limit: The maximum number of rows. None means all.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
@@ -144,9 +148,6 @@ class Collection(CollectionAdvice, Claims):
     def items(self, prefix: Key = b"") -> Listing[tuple[bytes, bytes]]:
         """List the keys with their values, in the order of the keys' bytes.
 
-        The first argument is a prefix here, but a start key in `range`, `keys`, `count` and
-        `delete_range`. Pass it by keyword.
-
         Args:
             prefix: Include only the keys that begin with this.
 
@@ -160,6 +161,7 @@ class Collection(CollectionAdvice, Claims):
         """
         return self.range(prefix=prefix)
 
+    @refuse_lone_bound
     def keys(
         self,
         start: Key | None = None,
@@ -179,7 +181,7 @@ class Collection(CollectionAdvice, Claims):
             start: The first key, inclusive. None means no bound.
             end: The end key, exclusive. None means no bound, and an empty key matches nothing.
             prefix: Include only the keys that begin with this.
-            reverse: List the last key first.
+            reverse: List the last key first. `start` is still the lower bound.
             limit: The maximum number of rows. None means all.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
@@ -198,6 +200,7 @@ class Collection(CollectionAdvice, Claims):
         )
         return self._keys_of(request, validation.row_limit(limit), cursor, timeout)
 
+    @refuse_lone_bound
     def count(
         self,
         start: Key | None = None,
@@ -231,6 +234,7 @@ class Collection(CollectionAdvice, Claims):
         )
         return self._count_of(request, timeout, watch)
 
+    @refuse_lone_bound
     def delete_range(
         self,
         start: Key | None = None,
@@ -291,13 +295,9 @@ class Collection(CollectionAdvice, Claims):
 
         Raises:
             KVError: A request failed. Some entries may be gone; call it again to delete the rest.
-                The `resolve` of an Uncertain does that too.
+                That also deletes entries that were put since, so `resolve` refuses to do it.
         """
-        try:
-            self.delete_range(timeout=timeout)
-        except Uncertain as error:
-            error.resolver = lambda left_s: self.clear(timeout=left_s)
-            raise
+        self.delete_range(timeout=timeout)
 
     def claim(self, *, timeout: float | None = None) -> Claimed[bytes, bytes] | None:
         """Remove one of the first entries and return it. Each entry goes to at most one caller.
@@ -331,7 +331,7 @@ class Collection(CollectionAdvice, Claims):
         consistency: str | None,
         reverse: bool = False,
     ) -> pb.ListRequest:
-        request = validation.listing(
+        return validation.listing(
             self._name,
             what,
             r,
@@ -341,12 +341,9 @@ class Collection(CollectionAdvice, Claims):
             bounds=bounds,
             is_reverse=reverse,
         )
-        if bounds[1] is None:  # A keyspace's methods take a prefix where these take the start.
-            warn_of_pattern(request.start)
-        return request
 
 
-class TypedCollection(CollectionAdvice, TypedKeys[T]):
+class TypedCollection(CollectionAccess, TypedKeys[T]):
     """A typed view of a collection, from `as_text`, `as_json`, `as_model` or `as_codec`.
 
     Attributes:
@@ -385,7 +382,7 @@ class TypedCollection(CollectionAdvice, TypedKeys[T]):
             start: The first key, inclusive. None means no bound.
             end: The end key, exclusive. None means no bound, and an empty key matches nothing.
             prefix: List only the keys that begin with this.
-            reverse: List the last key first.
+            reverse: List the last key first. `start` is still the lower bound.
             limit: The greatest number of rows. None means all.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
@@ -414,6 +411,7 @@ class TypedCollection(CollectionAdvice, TypedKeys[T]):
         )
         return listing.decoded(self._format.decode_item, self._format.decode_siblings)
 
+    @refuse_lone_bound
     def keys(
         self,
         start: Key | None = None,
@@ -433,7 +431,7 @@ class TypedCollection(CollectionAdvice, TypedKeys[T]):
             start: The first key, inclusive. None means no bound.
             end: The end key, exclusive. None means no bound, and an empty key matches nothing.
             prefix: List only the keys that begin with this.
-            reverse: List the last key first.
+            reverse: List the last key first. `start` is still the lower bound.
             limit: The greatest number of rows. None means all.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.

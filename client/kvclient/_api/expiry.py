@@ -9,12 +9,14 @@ With a time in the past it acts as a delete, so it leaves a tombstone even for a
 from __future__ import annotations
 
 import math
+from functools import partial
 
-from kvclient._base.caller import warn_caller
 from kvclient._base.ttl import TTL, ExpiresAt
 from kvclient._calls import validation
 from kvclient._calls.commands import request_of, seconds_of_pttl
 from kvclient._calls.connection import Connection
+from kvclient._calls.connection_base import LEAST_S
+from kvclient._calls.default_ttl import has_default_ttl, require_default_ttl
 from kvclient._calls.keyspace_view import KeyspaceView
 from kvclient._calls.pipeline import Pipeline
 from kvclient._calls.responses import require_answer
@@ -24,6 +26,7 @@ from kvclient._routing.kinds import DELETE, PEEK
 from kvclient._routing.operation import Operation
 from kvclient.errors import KVError, Uncertain, WrongType
 from kvproto.formats.expiry import stored_expiry
+from kvproto.process.real_time import monotonic
 
 _NOTHING_THERE = b"0"
 
@@ -44,8 +47,7 @@ class Expiry(KeyspaceView[Connection]):
 
         Args:
             key: The key, as str or bytes.
-            ttl: The new TTL, as for `put`. Defaults to the keyspace's TTL; if the keyspace has
-                none, the value no longer expires, and the call issues a RuntimeWarning.
+            ttl: The new TTL, as for `put`. Defaults to the keyspace's TTL.
             w: Acknowledgements to wait for. Defaults to the keyspace's w.
             consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
@@ -55,6 +57,7 @@ class Expiry(KeyspaceView[Connection]):
             Whether the key exists.
 
         Raises:
+            InvalidRequest: There is no `ttl`, and the keyspace has no default TTL.
             Uncertain: The write may have been applied. The error's `resolve` completes it.
             KVError: Any other failure. Nothing was written.
         """
@@ -62,15 +65,11 @@ class Expiry(KeyspaceView[Connection]):
             self._name, key, w, consistency=consistency, ttl=ttl, collection=self._collection
         )
         connection = self._connection
-        exists = connection.finish_steps(self._touched(operation), timeout, self._session)
-        if ttl is None and exists:
-            keyspace = connection.topology.keyspaces.get(self._name)
-            if keyspace is not None and not keyspace.ttl_ms:
-                warn_caller(
-                    "touch() without ttl= removes the key's expiry, because its keyspace has no "
-                    "default TTL: pass ttl=seconds to renew the key, or ttl=math.inf"
-                )
-        return exists
+        if ttl is None and not has_default_ttl(self._name, connection.cluster):
+            ends_at = monotonic() + validation.timeout_seconds(timeout, connection.timeout_s)
+            connection.call(partial(require_default_ttl, self._name), timeout, name="touch")
+            timeout = max(LEAST_S, ends_at - monotonic())
+        return connection.finish_steps(self._touched(operation), timeout, self._session)
 
     def _touched(self, touch: Operation) -> Steps[bool]:
         connection, ttl = self._connection, touch.ttl_ms

@@ -10,6 +10,7 @@ from typing import Generic
 from kvclient._calls.feed_pages import changes_request
 from kvclient._calls.feed_results import ChangePage, KeyT
 from kvclient._calls.formats import T
+from kvclient._calls.one_pass import one_pass
 from kvclient._calls.validation import Key
 from kvproto import kv_pb2 as pb
 
@@ -67,6 +68,7 @@ class Feed(Generic[KeyT, T]):
         )  # fmt: skip
         return self._read_changes(request, timeout)
 
+    @one_pass
     def watch(
         self,
         prefix: Key = b"",

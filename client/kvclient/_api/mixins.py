@@ -6,11 +6,11 @@ sync API that is generated from it inherits from the sync version.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Generic
+from typing import TYPE_CHECKING, Generic
 
-from kvclient._base.advice import Advice, AsyncAdvice
+from kvclient._base.advice import Advice, AsyncAdvice, refusal
 from kvclient._calls import responses, validation
 from kvclient._calls.async_connection import AsyncConnection
 from kvclient._calls.commands import only_reply, request_of
@@ -22,7 +22,7 @@ from kvclient._calls.pipeline import Pipeline
 from kvclient._calls.raw_keyspace import RawKeyspace
 from kvclient._calls.validation import Key, Value
 from kvclient._routing.kinds import PEEK
-from kvclient.errors import WrongType
+from kvclient.errors import DecodeError, WrongType
 
 
 class ItemAccess(KeyspaceView[Connection], Advice):
@@ -91,6 +91,27 @@ class AsyncTypedItemAccess(AsyncAdvice, Generic[T]):
     """Empty async counterpart of `TypedItemAccess`: `view[key] = value`, `del` and `in` cannot be
     awaited.
     """
+
+
+class CollectionAccess:
+    """Makes a collection or its view true if it has an entry, which takes one read."""
+
+    keys: Callable[..., Iterator[object]]
+
+    def __bool__(self) -> bool:
+        try:
+            return next(self.keys(limit=1), None) is not None
+        except DecodeError:  # A view has found a key that is not text.
+            return True
+
+
+class AsyncCollectionAccess:
+    """Async counterpart of `CollectionAccess`, which only explains the truth test."""
+
+    if not TYPE_CHECKING:
+        __bool__ = refusal(
+            "a truth test cannot be awaited: use `await x.count()`, or read x.keys(limit=1)"
+        )
 
 
 class RawAccess(KeyspaceView[Connection]):

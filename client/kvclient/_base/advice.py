@@ -1,4 +1,4 @@
-"""Errors and warnings that say what to write instead of a habit from dict, redis-py or boto3.
+"""Errors that say what to write instead of a habit from dict, redis-py or boto3.
 
 Nothing here adds to the API: `hasattr` is false for the names in the table, and type checkers see
 none of the special methods, so they still report each of these mistakes.
@@ -9,10 +9,8 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import is_dataclass
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
-
-from kvclient._base.caller import warn_caller
-from kvclient._base.key_names import describe
+from functools import wraps
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
@@ -44,7 +42,7 @@ _INSTEAD = {
 }
 _PUT_OPTIONS = {
     "ex px expire expires": "ttl=, in seconds",
-    "exat pxat": "ttl=kvclient.ExpiresAt(milliseconds)",
+    "exat pxat": "ttl=kvclient.ExpiresAt(a datetime or milliseconds)",
     "keepttl": "keep_ttl=True",
     "nx absent": "put_if(key, value, absent=True)",
     "xx present": "put_if(key, value, present=True)",
@@ -65,14 +63,26 @@ def refusal(message: str) -> Callable[..., NoReturn]:
     return refuse
 
 
-def warn_of_pattern(prefix: bytes) -> None:
-    """Warn if the prefix or the start of a scan ends like a pattern of Redis."""
-    if prefix.endswith(b"*"):
-        literal = prefix.rstrip(b"*")
-        advice = (
-            f"pass prefix={describe(literal)}" if literal else "leave it out to match every key"
-        )
-        warn_caller(f"scans take no patterns, so the * of {describe(prefix)} is literal: {advice}")
+def refuse_lone_bound(method: FunctionT) -> FunctionT:
+    """Let a collection's method refuse one unnamed bound, which a keyspace takes as a prefix."""
+
+    def _check(bounds: tuple[object, ...], options: Mapping[str, object]) -> None:
+        if len(bounds) == 1 and "end" not in options:
+            raise TypeError(
+                f"a single argument of a collection's {method.__name__}() must be named: pass "
+                "prefix= for the keys that begin with it, or start= for all keys from there on"
+            )
+
+    def _call(self: object, *bounds: object, **options: object) -> object:
+        _check(bounds, options)
+        return method(self, *bounds, **options)
+
+    async def _await(self: object, *bounds: object, **options: object) -> object:
+        _check(bounds, options)
+        return await method(self, *bounds, **options)
+
+    wrapper = _await if inspect.iscoroutinefunction(method) else _call
+    return cast("FunctionT", wraps(method)(wrapper))
 
 
 def explain_missing(name: str) -> Callable[[FunctionT], FunctionT]:
@@ -152,14 +162,18 @@ class Advice:
             return object.__getattribute__(self, name)
 
 
-class CollectionAdvice:
-    """Warns of testing the truth of a collection or its view."""
+class ListingAdvice:
+    """Refuses the operators whose result on a one-pass iterator would mislead."""
 
     if not TYPE_CHECKING:
-
-        def __bool__(self) -> bool:
-            warn_caller("a collection is true even if it is empty: test its count()")
-            return True
+        __bool__ = refusal(
+            "a listing does not know whether it is empty: read its rows into a list, or use "
+            "count(), or length() of a typed key"
+        )
+        __contains__ = refusal(
+            "`in` would consume the listing: use `key in db`, `await db.ttl(key) is not None`, or "
+            "contains(name) of a typed key"
+        )
 
 
 class LoopAdvice:
@@ -192,7 +206,4 @@ class AsyncHandleAdvice(AsyncLoopAdvice):
         __delitem__ = refusal("del x[name] cannot be awaited: use `await x.discard(name)`")
         __contains__ = refusal("`in` cannot be awaited: use `await x.contains(name)`")
         __len__ = refusal("len() cannot be awaited: use `await x.length()`")
-
-        def __bool__(self) -> bool:
-            warn_caller("this handle is true even if it is empty: use `await x.exists()`")
-            return True
+        __bool__ = refusal("a truth test cannot be awaited: use `await x.exists()`")

@@ -4,22 +4,33 @@ None            the keyspace's default TTL, if it has one
 seconds         counted from when the write is sent
 timedelta       the same as its number of seconds
 math.inf        no expiry, even in a keyspace with a default TTL
-ExpiresAt(ms)   exactly this expiry time, however long the write takes
+ExpiresAt(at)   exactly this expiry time, however long the write takes
 """
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import TypeAlias
 
 from kvclient.errors import InvalidRequest
-from kvproto.formats.expiry import NEVER
+from kvproto.formats.expiry import NEVER, is_unix_time
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_OTHER_UNITS = {
+    "seconds": range(10**9, 10**11),
+    "microseconds": range(10**15, 5 * 10**15),
+    "nanoseconds": range(10**18, 5 * 10**18),
+}
+"""This century in other units. Read as milliseconds, it is before 1974 or after the year 30000."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, init=False)
 class ExpiresAt:
     """An absolute expiry time, to be passed as the `ttl` of a write.
+
+    Give it a `datetime` with a time zone, or milliseconds since 1970.
 
     The time is stored unchanged, and the keyspace's default TTL does not apply. A time in the past
     writes a value that has already expired, so the key then reads as absent.
@@ -29,17 +40,46 @@ class ExpiresAt:
             `Sibling` report: 0 means that the value never expires.
 
     Raises:
-        TypeError: `expires_ms` is not an int.
-        InvalidRequest: `expires_ms` is negative or does not fit in 64 bits.
+        TypeError: The time is neither an int nor a datetime.
+        InvalidRequest: The datetime has no time zone. Or the number is negative, does not fit in 64
+            bits, or is plausible only as seconds, microseconds or nanoseconds since 1970.
     """
 
     expires_ms: int
 
-    def __post_init__(self) -> None:
-        if isinstance(self.expires_ms, bool) or not isinstance(self.expires_ms, int):
-            raise TypeError(f"expires_ms must be an int, got {type(self.expires_ms).__name__}")
-        if not 0 <= self.expires_ms <= NEVER:
-            raise InvalidRequest(f"expires_ms must be 0 to {NEVER:,}, got {self.expires_ms:,}")
+    def __init__(self, expires_ms: int | datetime) -> None:
+        object.__setattr__(self, "expires_ms", _milliseconds(expires_ms))
+
+
+def exact_expiry(expires_ms: int) -> ExpiresAt:
+    """Return an expiry time that is known to be in milliseconds, as a stored one is."""
+    expiry = object.__new__(ExpiresAt)
+    object.__setattr__(expiry, "expires_ms", expires_ms)
+    return expiry
+
+
+def _milliseconds(when: int | datetime) -> int:
+    """Validate the argument of `ExpiresAt`, and return it in milliseconds since 1970."""
+    if isinstance(when, datetime):
+        if when.utcoffset() is None:
+            raise InvalidRequest(
+                f"the expiry time {when} has no time zone: use datetime.now(UTC), or "
+                "when.astimezone() for a local time"
+            )
+        return max(1, (when - _EPOCH) // timedelta(milliseconds=1))  # 0 would mean never.
+    if isinstance(when, bool) or not isinstance(when, int):
+        raise TypeError(
+            f"ExpiresAt takes a datetime, or milliseconds as an int, got {type(when).__name__}"
+        )
+    if not 0 <= when <= NEVER:
+        raise InvalidRequest(f"expires_ms must be 0 to {NEVER:,}, got {when:,}")
+    for unit, times in _OTHER_UNITS.items():
+        if times.start <= when < times.stop:
+            raise InvalidRequest(
+                f"ExpiresAt takes milliseconds since 1970, but {when} looks like {unit}: pass a "
+                "datetime with a time zone, or milliseconds"
+            )
+    return when
 
 
 NO_EXPIRY = ExpiresAt(0)
@@ -58,11 +98,18 @@ def ttl_seconds(ttl: float | timedelta, name: str = "ttl") -> float:
 
     Raises:
         TypeError: `ttl` is neither a number nor a timedelta.
+        InvalidRequest: `ttl` is a Unix time.
     """
     if isinstance(ttl, timedelta):
         return ttl.total_seconds()
     if isinstance(ttl, bool) or not isinstance(ttl, int | float):
+        advice = ": a write takes it as kvclient.ExpiresAt(when)" * isinstance(ttl, datetime)
         raise TypeError(
-            f"{name} must be a number of seconds or a timedelta, got {type(ttl).__name__}"
+            f"{name} must be a number of seconds or a timedelta, got {type(ttl).__name__}{advice}"
+        )
+    if ttl >= _OTHER_UNITS["seconds"].start and is_unix_time(ttl, time.time()):
+        raise InvalidRequest(
+            f"{name} is a duration, but {ttl:.0f} looks like a Unix time: pass the seconds that "
+            "remain or a timedelta; a write also takes kvclient.ExpiresAt(when)"
         )
     return ttl

@@ -1,20 +1,11 @@
-"""The iterator (a "listing") that scans return. After an error for one row, iteration can continue.
-
-A listing can be read only once. A new loop over an exhausted listing yields nothing and issues a
-RuntimeWarning. Raising an error or restarting the scan is not an option, because the valid idiom
-`while chunk := list(islice(listing, n))` makes exactly the same calls, and would then fail at the
-end or loop forever. The iterator that `aiter(listing)` returns does not warn.
-"""
+"""The iterator (a "listing") that scans return. After an error for a row, it can be continued."""
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import AsyncIterator, Awaitable, Callable
-from copy import copy
-from typing import TYPE_CHECKING, Generic, Self, TypeVar
+from collections.abc import Awaitable, Callable
+from typing import Self, TypeVar
 
-from kvclient._base.advice import AsyncLoopAdvice
-from kvclient._base.caller import warn_caller
+from kvclient._calls.async_one_pass import AsyncOnePass
 from kvclient._calls.read_ahead import ReadAhead
 from kvclient._calls.scan_position import ScanPosition
 from kvclient.errors import MultipleValues
@@ -28,30 +19,12 @@ DecodeSiblings = Callable[[MultipleValues], None]
 """A function that decodes, in place, the sibling values in a MultipleValues error."""
 
 
-class _Pass:
-    """How far a scan has been consumed. The listing and all its iterators share this state."""
-
-    def __init__(self) -> None:
-        self.has_rows = False
-        self.has_ended = False
-
-    def warn_if_repeated(self) -> None:
-        """Issue a RuntimeWarning if the caller iterates again over a scan that is already
-        exhausted.
-        """
-        if self.has_rows and self.has_ended:
-            warnings.warn(
-                "this listing was already read to its end, so iterating it again yields nothing; "
-                "keep its rows in a list, or request a new listing",
-                RuntimeWarning,
-                stacklevel=3,
-            )
-
-
-class AsyncListing(AsyncLoopAdvice, AsyncIterator[RowT], Generic[RowT]):
+class AsyncListing(AsyncOnePass[RowT]):
     """A one-pass iterator over the results of a scan: `async for row in listing`.
 
-    It requests each page when it is needed, and holds one page in memory.
+    It requests each page when it is needed, and holds one page in memory. Testing its truth, `in`,
+    and a new loop after its end raise TypeError. To read it in chunks, take them from one
+    `iter(listing)`.
     """
 
     def __init__(
@@ -60,17 +33,10 @@ class AsyncListing(AsyncLoopAdvice, AsyncIterator[RowT], Generic[RowT]):
         fetch_page: Callable[[pb.ListRequest], Awaitable[pb.ListResponse]],
         convert: Callable[[pb.ListEntry], Awaitable[RowT | None]],
     ) -> None:
+        super().__init__()
         self._position = position
         self._fetch_page = fetch_page
         self._convert = convert
-        self._pass = _Pass()
-        self._is_iterator = False
-
-    if not TYPE_CHECKING:
-
-        def __bool__(self) -> bool:
-            warn_caller("a listing is true even if it is empty: use count(), or read a row")
-            return True
 
     @property
     def cursor(self) -> str:
@@ -114,14 +80,6 @@ class AsyncListing(AsyncLoopAdvice, AsyncIterator[RowT], Generic[RowT]):
             return None if row is None else decode(row)
 
         return AsyncListing(self._position, self._fetch_page, convert)
-
-    def __aiter__(self) -> Self:
-        if self._is_iterator:
-            return self
-        self._pass.warn_if_repeated()
-        iterator = copy(self)
-        iterator._is_iterator = True  # noqa: SLF001 -- a copy of this object
-        return iterator
 
     async def __anext__(self) -> RowT:
         while True:

@@ -6,7 +6,6 @@ import base64
 import os
 from functools import partial
 
-from kvclient._base.advice import warn_of_pattern
 from kvclient._calls import validation
 from kvclient._calls.scan_pages import PAUSES_S, addresses_for, following_region
 from kvclient._calls.validation import Key
@@ -47,12 +46,10 @@ def changes_request(
         raise TypeError(f"wait must be a number of seconds, got {type(wait).__name__}")
     if not wait >= 0:
         raise InvalidRequest(f"wait must be at least 0 seconds, got {wait:g}")
-    literal = validation.key_bytes(prefix) if prefix else b""
-    warn_of_pattern(literal)
     return pb.ChangesRequest(
         keyspace=keyspace,
         cursor=b"" if cursor is None else cursor_bytes(cursor),
-        prefix=literal,
+        prefix=validation.prefix_bytes(prefix),
         snapshot=bool(snapshot),
         shard=shard[0],
         shards=shard[1],

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import Any, Generic, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
+from kvclient._base.advice import refusal
 from kvclient._calls.formats import Format, T, decode_key
 from kvclient.errors import KVError, MultipleValues
 from kvproto import kv_pb2 as pb
@@ -81,6 +82,9 @@ class ChangePage(Generic[KeyT, T]):
     cursor: str = field(repr=False)
     caught_up: bool
     in_snapshot: bool
+
+    if not TYPE_CHECKING:
+        __bool__ = refusal("a page is returned even without changes: test page.changes")
 
 
 def change_of(wire: pb.KeyChange, error: KVError | None) -> Change[bytes, bytes]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from copy import copy
 from dataclasses import astuple
 
-from kvclient._base.caller import warn_caller
+from kvclient._base.advice import refusal
 from kvclient._routing import kinds
 from kvclient._routing.operation import Operation
 from kvclient._routing.router import Topology
@@ -15,7 +15,7 @@ from kvclient.errors import MultipleValues
 from kvclient.results import Record, WriteResult
 
 _NO_COUNT = (
-    "the result of delete() does not say whether the key existed, and is always true: use "
+    "the result of a delete does not say whether the key existed: use "
     "delete_if(key, present=True), which raises ConditionFailed for all callers but one"
 )
 
@@ -71,25 +71,20 @@ class AckNames(dict[bytes, tuple[str, ...]]):
 
 
 class _DeleteResult(WriteResult):
-    """A WriteResult that warns if it is taken for the number of deleted keys, as in redis-py."""
+    """A WriteResult that cannot be taken for the number of deleted keys, as in redis-py."""
 
     __slots__ = ()
     __hash__ = WriteResult.__hash__
-
-    def __bool__(self) -> bool:
-        warn_caller(_NO_COUNT)
-        return True
+    __bool__ = __int__ = __add__ = __radd__ = refusal(_NO_COUNT)
+    __lt__ = __le__ = __gt__ = __ge__ = refusal(_NO_COUNT)
 
     def __eq__(self, other: object) -> bool:
-        if isinstance(other, int):
-            warn_caller(_NO_COUNT)
+        if isinstance(other, int | float):
+            raise TypeError(_NO_COUNT)
         return isinstance(other, WriteResult) and astuple(self) == astuple(other)
 
     def __repr__(self) -> str:
         return repr(WriteResult(*astuple(self)))
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return WriteResult, astuple(self)
 
 
 def write_of(operation: Operation, names: AckNames) -> WriteResult:

@@ -11,14 +11,12 @@ are copied. A `collection` argument names the key's collection, and is empty if 
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import repeat
 from typing import Any, TypeAlias, cast
 
-from kvclient._base.advice import warn_of_pattern, wrong_key, wrong_value
-from kvclient._base.caller import warn_caller
-from kvclient._base.key_names import Entry, Name
+from kvclient._base.advice import wrong_key, wrong_value
+from kvclient._base.key_names import Entry, Name, describe
 from kvclient._base.tracing import trace_request
 from kvclient._base.ttl import NO_EXPIRY, TTL, ExpiresAt, Lifetime, ttl_seconds
 from kvclient._routing.increments import Increment
@@ -43,7 +41,6 @@ Items: TypeAlias = (
 Mapping's key type as invariant.
 """
 
-_YEAR_S = 365 * 86_400
 _LEAST_KEY = b"\0"
 """No key sorts before this one. It is sent for an empty upper bound, because on the wire an empty
 `end` cannot be distinguished from a missing one, and means no bound."""
@@ -172,8 +169,9 @@ def listing(
     request = pb.ListRequest(
         keyspace=keyspace,
         collection=collection,
-        prefix=_part_bytes(prefix),
-        start=_part_bytes(start),
+        prefix=prefix_bytes(prefix),
+        # A start without an end is where the habit of a pattern shows in a range.
+        start=prefix_bytes(start) if end is None else _part_bytes(start),
         end=b"" if end is None else _part_bytes(end) or _LEAST_KEY,
         reverse=is_reverse,
         what=what,
@@ -181,7 +179,11 @@ def listing(
         consistency=consistency_level(consistency, r),
         bare=True,
     )
-    warn_of_pattern(request.prefix)
+    if is_reverse and end is not None and request.start > _part_bytes(end):
+        raise InvalidRequest(
+            f"the start {describe(request.start)} is after the end {describe(_part_bytes(end))}: "
+            "give the lower bound first, also in reverse order"
+        )
     trace_request(request)
     return request
 
@@ -193,6 +195,19 @@ def row_limit(limit: int | None) -> int | None:
     if limit is not None and limit < 0:
         raise InvalidRequest(f"limit must be at least 0, got {limit:,}")
     return limit
+
+
+def prefix_bytes(prefix: Key | None) -> bytes:
+    """Validate a prefix, which may be empty, and return it as bytes. Only bytes may end in `*`."""
+    literal = _part_bytes(prefix)
+    if isinstance(prefix, str) and prefix.endswith("*"):
+        stem = prefix.rstrip("*")
+        advice = f"pass prefix={stem!r}" if stem else "leave it out to match every key"
+        raise InvalidRequest(
+            f"{prefix!r} looks like a pattern, but keys are matched literally: {advice}, or pass "
+            "bytes if the * is a part of the keys"
+        )
+    return literal
 
 
 def _part_bytes(part: Key | None) -> bytes:
@@ -332,11 +347,6 @@ def ttl_milliseconds(ttl: TTL) -> Lifetime:
     ttl = ttl_seconds(ttl)
     if math.isnan(ttl) or not 0 < ttl <= TTL_S:
         raise InvalidRequest(f"ttl must be above 0 and at most {TTL_S:g} s, got {ttl:g}")
-    if ttl > _YEAR_S and abs(ttl - time.time()) < _YEAR_S:
-        warn_caller(
-            "ttl is a number of seconds, but looks like a Unix time: pass the time that remains, "
-            "or kvclient.ExpiresAt(milliseconds)"
-        )
     return max(1, round(ttl * 1000))
 
 

@@ -6,13 +6,14 @@ permissions given to `alter` replace all of the user's existing permissions.
 
 from __future__ import annotations
 
+import argparse
 import getpass
 import json
 import sys
 from collections.abc import Collection
 
 import kvclient
-from kvnode.cli import terminal, unconfirmed
+from kvnode.cli import argument_types, terminal, unconfirmed
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.errors import CommandError, UsageError
@@ -125,7 +126,11 @@ def _rights(arguments: Arguments) -> list[kvclient.Right]:
                 what, scope = ("prefix", "keys") if place[0] else ("keyspace name", "keyspaces")
                 raise UsageError(f"--{role}: the {what} is empty; omit it to grant all {scope}")
             keyspace, prefix = [*place, None, ""][:2] if len(place) < 2 else place
-            rights.append(kvclient.Right(role, keyspace, (prefix or "").encode()))  # type: ignore[arg-type]
+            try:
+                literal = argument_types.prefix(prefix or "")
+            except argparse.ArgumentTypeError as error:
+                raise UsageError(f"--{role}: {error}") from None
+            rights.append(kvclient.Right(role, keyspace, literal))  # type: ignore[arg-type]
     return rights
 
 

@@ -8,7 +8,7 @@ from kvnode.cli import common_flags as flags
 from kvnode.cli.argument_types import (
     Parser,
     integer,
-    key,
+    prefix,
 )
 from kvnode.cli.arguments import Command
 
@@ -55,7 +55,7 @@ def _restore(parser: Parser) -> None:
         help="restore only the keys that are absent, while applications keep writing",
     )  # fmt: skip
     parser.add_argument(
-        "--prefix", type=key, metavar="P",
+        "--prefix", type=prefix, metavar="P",
         help="with --missing: only keys with this prefix, and collections whose names have it",
     )  # fmt: skip
     parser.add_argument(

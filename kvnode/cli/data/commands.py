@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import math
 from pathlib import Path
 
 from kvnode.cli import common_flags as flags
@@ -11,7 +10,8 @@ from kvnode.cli.argument_types import (
     Parser,
     integer,
     key,
-    seconds,
+    prefix,
+    seconds_or_never,
 )
 from kvnode.cli.arguments import Command
 
@@ -72,7 +72,7 @@ def _incr(parser: Parser) -> None:
     )
     parser.add_argument(
         "--ttl",
-        type=_lifetime,
+        type=seconds_or_never,
         metavar="SECONDS",
         help="set this TTL if the counter has no expiry yet",
     )
@@ -81,14 +81,9 @@ def _incr(parser: Parser) -> None:
 def _touch(parser: Parser) -> None:
     _write(parser)
     parser.add_argument(
-        "--ttl", type=_lifetime, metavar="SECONDS",
-        help="the new TTL, or `never` (default: the keyspace's TTL, or no expiry)",
+        "--ttl", type=seconds_or_never, metavar="SECONDS",
+        help="the new TTL, or `never` (default: the keyspace's TTL, if it has one)",
     )  # fmt: skip
-
-
-def _lifetime(text: str) -> float:
-    """Parse a --ttl: seconds, or `never`, which overrides the keyspace's default TTL."""
-    return math.inf if text == "never" else seconds(text)
 
 
 def _ttl(parser: Parser) -> None:
@@ -103,7 +98,7 @@ def _put(parser: Parser) -> None:
         "value", metavar="V", help="the value, @FILE to read a file, or - to read standard input"
     )
     parser.add_argument(
-        "--ttl", type=_lifetime, metavar="SECONDS", help="expire after this long, or `never`"
+        "--ttl", type=seconds_or_never, metavar="SECONDS", help="expire after this long, or `never`"
     )
     parser.add_argument(
         "--raw", action="store_true", help="take V and X literally, even if - or starting with @"
@@ -209,6 +204,9 @@ def _range(parser: Parser) -> None:
         "end", type=key, nargs="?", metavar="END",
         help="the end key, exclusive; an empty one matches nothing (default: no bound)",
     )  # fmt: skip
+    parser.add_argument(
+        "--prefix", type=prefix, default=b"", metavar="P", help="only keys with this prefix"
+    )
     parser.add_argument("--reverse", action="store_true", help="use descending order")
     parser.add_argument(
         "--limit", type=integer("a whole number", 1, 1 << 60), metavar="N", help="stop after N keys"
@@ -216,6 +214,10 @@ def _range(parser: Parser) -> None:
     parser.add_argument(
         "--delete", action="store_true", help="delete the keys and print their number"
     )
+    parser.add_argument(
+        "--to-end", action="store_true",
+        help="with --delete: confirm that a START without END selects all keys from there on",
+    )  # fmt: skip
 
 
 def _count(parser: Parser) -> None:
@@ -233,7 +235,7 @@ def _scan(parser: Parser) -> None:
     flags.quorum(parser, "r", "answer")
     parser.add_argument(
         "prefix",
-        type=key,
+        type=prefix,
         nargs="?",
         default=b"",
         metavar="PREFIX",

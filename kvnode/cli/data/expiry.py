@@ -10,10 +10,11 @@ import sys
 from typing import cast
 
 import kvclient
+from kvclient._calls.default_ttl import NoDefaultTTL
 from kvnode.cli import terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.data.requests import expect_write, opened
-from kvnode.cli.errors import FAILED
+from kvnode.cli.errors import FAILED, UsageError
 from kvproto.text.formatting import printable
 
 
@@ -21,9 +22,14 @@ def touch(arguments: Arguments) -> int:
     """Set a key's TTL, counted from now, and print it."""
     with opened(arguments) as keys:
         expect_write("the new TTL")
-        is_found = keys.touch(
-            arguments.key, ttl=arguments.ttl, w=arguments.w, timeout=arguments.timeout
-        )
+        try:
+            is_found = keys.touch(
+                arguments.key, ttl=arguments.ttl, w=arguments.w, timeout=arguments.timeout
+            )
+        except NoDefaultTTL:
+            raise UsageError(
+                f"keyspace {keys.name!r} has no default TTL: pass --ttl SECONDS, or --ttl never"
+            ) from None
         try:
             left = (_ttl_of(keys, arguments, None) or 0.0) if is_found else None
         except kvclient.KVError as error:

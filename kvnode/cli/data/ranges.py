@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, cast
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.data.requests import opened
+from kvnode.cli.errors import UsageError
 from kvproto.text.formatting import printable
 
 if TYPE_CHECKING:
@@ -19,6 +20,14 @@ if TYPE_CHECKING:
 
 def show(arguments: Arguments) -> int:
     """Print a range, or delete it."""
+    has_only_start = arguments.start is not None and arguments.end is None
+    if arguments.to_end and not has_only_start:
+        raise UsageError("--to-end needs START, and no END")
+    if arguments.delete and has_only_start and not arguments.to_end:
+        raise UsageError(
+            "START is not a prefix: pass it as --prefix to delete the keys that begin with it, "
+            "or add END or --to-end"
+        )
     with opened(arguments) as place:
         collection = cast("kvclient.Collection", place)  # The collection argument is required.
         bounds = (arguments.start, arguments.end)
@@ -29,6 +38,7 @@ def show(arguments: Arguments) -> int:
             return 0
         listing = collection.range(
             *bounds,
+            prefix=arguments.prefix,
             reverse=arguments.reverse,
             limit=arguments.limit,
             r=arguments.r,
@@ -42,10 +52,13 @@ def show(arguments: Arguments) -> int:
 def _delete(collection: kvclient.Collection, arguments: Arguments) -> int:
     """Delete the keys that the same command prints without --delete, and return their number."""
     if arguments.limit is None:
-        return collection.delete_range(arguments.start, arguments.end, timeout=arguments.timeout)
+        return collection.delete_range(
+            arguments.start, arguments.end, prefix=arguments.prefix, timeout=arguments.timeout
+        )
     keys = collection.keys(
         arguments.start,
         arguments.end,
+        prefix=arguments.prefix,
         reverse=arguments.reverse,
         limit=arguments.limit,
         r=arguments.r,

@@ -10,6 +10,7 @@ from kvnode.cli.argument_types import (
     Parser,
     encoding,
     key,
+    prefix,
     seconds_or_never,
     separator,
     time_zone,
@@ -67,7 +68,7 @@ def _export(parser: Parser) -> None:
     flags.timeout(parser, 30.0)
     flags.consistency(parser, default="each")
     parser.add_argument(
-        "prefix", type=key, nargs="?", default=b"", metavar="PREFIX",
+        "prefix", type=prefix, nargs="?", default=b"", metavar="PREFIX",
         help="only keys with this prefix, and collections whose names have it",
     )  # fmt: skip
     parser.add_argument(
@@ -86,7 +87,7 @@ def _save(parser: Parser) -> None:
     flags.timeout(parser, 30.0)
     flags.consistency(parser, default="each")
     parser.add_argument(
-        "prefix", type=key, metavar="PREFIX", help="the key prefix; '' selects all keys"
+        "prefix", type=prefix, metavar="PREFIX", help="the key prefix; '' selects all keys"
     )
     parser.add_argument("folder", type=Path, metavar="DIR", help="the destination directory")
     flags.jobs(parser)
@@ -98,7 +99,7 @@ def _watch(parser: Parser) -> None:
     flags.timeout(parser, 30.0)
     flags.region(parser)
     parser.add_argument(
-        "prefix", type=key, nargs="?", default=b"", metavar="PREFIX",
+        "prefix", type=prefix, nargs="?", default=b"", metavar="PREFIX",
         help="only keys and collections with this prefix",
     )  # fmt: skip
     parser.add_argument(

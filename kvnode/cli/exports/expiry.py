@@ -7,12 +7,14 @@ disappear, so an ambiguous one is refused.
 from __future__ import annotations
 
 import re
+import time
 from datetime import UTC, datetime, timedelta, tzinfo
 from decimal import Decimal
 
 from kvclient.bounds import TTL_S
 from kvnode.cli.exports.options import Notes
 from kvnode.core.constants import EXPIRES_MS_MAX
+from kvproto.formats.expiry import is_unix_time
 
 NEVER = "never"
 
@@ -48,6 +50,8 @@ def format_time(expires_ms: int) -> str:
 
 def parse_ttl(text: str, *, is_json_number: bool) -> float:
     """Parse a TTL in seconds. Raises ValueError if it is out of range or ambiguous."""
+    if _SECONDS.fullmatch(text) and is_unix_time(float(text), time.time()):
+        raise ValueError("looks like a Unix time: for an expiry time, name the column expires")
     if not _SECONDS.fullmatch(text) or not 0 < float(text) <= TTL_S:
         raise ValueError(f"must be seconds (above 0, at most {TTL_S:,.0f}) or '{NEVER}'")
     if not is_json_number and _THOUSANDS.fullmatch(text):

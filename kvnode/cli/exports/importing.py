@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, fields
 from typing import BinaryIO, Protocol
 
 import kvclient
-from kvclient._base.ttl import TTL
+from kvclient._base.ttl import TTL, exact_expiry
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
@@ -316,7 +316,7 @@ class Importer:
             await asyncio.sleep(pause)
 
     async def _store(self, row: Row) -> None:
-        ttl: TTL = kvclient.ExpiresAt(row.expires_ms) if row.expires_ms else row.ttl_s or None
+        ttl: TTL = exact_expiry(row.expires_ms) if row.expires_ms else row.ttl_s or None
         if row.collection:
             await self._keyspace.collection(row.collection).put(row.key, row.value, ttl=ttl)
         else:

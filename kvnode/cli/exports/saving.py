@@ -22,7 +22,6 @@ from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.cluster.generations import GenerationGuard
-from kvnode.cli.data import notes
 from kvnode.cli.data.files import FATAL, GIVE_UP_AFTER, Tally, report
 from kvnode.cli.errors import FAILED, CommandError, describe_error
 from kvnode.cli.progress import Progress, progress
@@ -94,8 +93,6 @@ async def _save_files(
         async with GenerationGuard(client) as guard:
             guard.add(arguments.keyspace)
             await saving.run(keyspace.keys(arguments.prefix), arguments.prefix, jobs=arguments.jobs)
-        if arguments.prefix.endswith(b"*"):
-            notes.explain_wildcard(arguments.prefix)
         if saving.typed_keys:
             _note_skipped(terminal.count(saving.typed_keys, "typed key"))
         await _note_collections(keyspace, arguments.prefix)

@@ -16,7 +16,6 @@ from typing import cast
 import kvclient
 from kvnode.cli import interrupts
 from kvnode.cli.arguments import Arguments
-from kvnode.cli.data import notes
 from kvnode.cli.data.requests import opened
 from kvnode.cli.errors import CommandError, UsageError
 from kvnode.cli.exports.json_lines import is_text
@@ -29,8 +28,6 @@ def watch(arguments: Arguments) -> int:
     """Print the changes of the keys that begin with a prefix."""
     file: Path | None = arguments.cursor_file
     cursor = file.read_text("ascii", "replace").strip() if file and file.exists() else None
-    if arguments.prefix.endswith(b"*"):
-        notes.explain_wildcard(arguments.prefix)
     with opened(arguments) as place:
         pages = cast("kvclient.Keyspace", place).watch(
             arguments.prefix,

@@ -1,4 +1,4 @@
-"""How a write request encodes "never expires" on the wire.
+"""How a write request encodes "never expires" on the wire, and which TTLs are mistaken times.
 
 In a request, an expiry or TTL of 0 means "use the keyspace's default TTL". In a stored version and
 in a response, an expiry of 0 means "never". A request therefore encodes "never" as `NEVER`, which
@@ -14,6 +14,16 @@ NEVER = (1 << 64) - 1
 """The `expires_ms` or `ttl_ms` of a write that never expires, even if the keyspace has a default
 TTL.
 """
+_YEAR_S = 365 * 86_400
+
+
+def is_unix_time(ttl: float, now_s: float) -> bool:
+    """Return whether a TTL is rather a Unix time, in seconds or in milliseconds.
+
+    That is a time from a year ago to ten years ahead. As seconds of a TTL it exceeds 50 years.
+    """
+    first, last = now_s - _YEAR_S, now_s + 10.1 * _YEAR_S
+    return ttl >= first and (ttl <= last or 1000 * first <= ttl <= 1000 * last)
 
 
 def requested_expiry(expires_ms: int) -> int:

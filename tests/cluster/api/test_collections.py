@@ -111,7 +111,7 @@ def test_collection_range_is_returned_in_order_in_both_directions(trio: Nodes) -
         ]
         assert list(room.keys(reverse=True, limit=2)) == there[:-3:-1]
         assert list(room.keys(KEYS[10], KEYS[12], reverse=True)) == there[11:9:-1]
-        assert (room.count(), room.count(KEYS[290]), room.count(prefix="x")) == (299, 10, 0)
+        assert (room.count(), room.count(start=KEYS[290]), room.count(prefix="x")) == (299, 10, 0)
         assert list(db.collection("ranger").keys()) == []
 
 

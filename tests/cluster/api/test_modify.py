@@ -1,7 +1,6 @@
 """modify, clear and touch on real nodes: concurrent clients, a dead node, faults and TTLs."""
 
 import threading
-import warnings
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
@@ -75,7 +74,7 @@ def test_the_kit_finds_a_blind_retry_of_modify(kit, resolves):
 
 
 def test_a_clear_that_fails_halfway_does_not_claim_that_it_had_no_effect(kit):
-    outcomes, left = set(), set()
+    outcomes = set()
     with kit.client() as db:
         room = db.collection("room")
         for fault in kit.each_fault():
@@ -86,16 +85,16 @@ def test_a_clear_that_fails_halfway_does_not_claim_that_it_had_no_effect(kit):
             except kvclient.KVError as error:
                 if room.count() == 1:
                     outcomes.add(error.outcome)
-                if isinstance(error, kvclient.Uncertain):
-                    error.resolve()
-                    left.add(room.count())
-    assert (outcomes, left) == ({"uncertain"}, {0})
+    assert outcomes == {"uncertain"}
 
 
-def test_a_touch_without_a_ttl_warns_only_if_it_removes_the_expiry(trio):
-    with trio.client() as db, warnings.catch_warnings(action="always", record=True) as shown:
+def test_a_touch_without_a_ttl_needs_a_default_ttl(trio):
+    with trio.client() as db:
         db.create_keyspace("logins", ttl=60)
-        for each in (db, db.keyspace("logins")):
+        logins = db.keyspace("logins")
+        for each in (db, logins):
             each.put("login", b"ada", ttl=10)
-            assert each.touch("login", ttl=20) and not each.touch("absent") and each.touch("login")
-        assert len([each for each in shown if "touch()" in str(each.message)]) == 1
+        with pytest.raises(kvclient.InvalidRequest):
+            db.touch("login")
+        assert logins.touch("login") and not logins.touch("absent")
+        assert (db.ttl("login") or 0) <= 10 < logins.ttl("login")

@@ -29,8 +29,7 @@ def test_touch_changes_the_ttl_and_keeps_the_value(survivors: Nodes) -> None:
         assert after is not None
         assert [each.value for each in after.siblings] == [b"lovelace"]
         assert 0 < (db.ttl("session:1") or 0) <= 60
-        with pytest.warns(RuntimeWarning):
-            assert db.touch("session:1")
+        assert db.touch("session:1", ttl=math.inf)
         assert db.ttl("session:1") == math.inf
         assert not db.touch("nobody", ttl=60)
         assert db.ttl("nobody") is None

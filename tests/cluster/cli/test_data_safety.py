@@ -188,7 +188,7 @@ def test_backups_count_neither_parts_nor_tombstones_as_keys(db, name, run, tmp_p
 
 
 def test_an_export_points_out_a_pattern_and_a_misleading_ending(name, run, tmp_path):
-    output = run("export", "c:*", "--keyspace", name, "--out", tmp_path / "x.csv.gz")
+    output = run("export", "c:?", "--keyspace", name, "--out", tmp_path / "x.csv.gz")
     assert "not a pattern" in output
     assert "is not compressed" in output
 

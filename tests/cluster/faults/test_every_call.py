@@ -36,7 +36,8 @@ NOT_DATA_CALLS = {
     "keyspace", "list", "set", "sorted_set", "start_session", "stored", "Listing.__iter__",
     # These belong to the object, and not to its data.
     "__init__", "__reduce__", "__repr__", "close", "Client.__enter__", "Client.__exit__",
-    "Listing.__bool__",
+    # These only read one row of `keys`.
+    "Collection.__bool__", "TypedCollection.__bool__",
 }  # fmt: skip
 NOT_DATA_MODULES = ("kvclient._admin.", "kvclient._base.advice")
 BLOCKING_NAMES = {

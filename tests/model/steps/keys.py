@@ -161,7 +161,7 @@ class Touch(KeyStep):
 
     @classmethod
     def draw(cls, rng, layout):
-        return cls(**draw_key(rng, layout, _ALL_KEYS), ttl=values.draw_ttl(rng))
+        return cls(**draw_key(rng, layout, _ALL_KEYS), ttl=values.draw_ttl(rng) or 3_600)
 
     def run(self, world):
         def rule(found, attempt):

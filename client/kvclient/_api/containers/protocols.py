@@ -24,9 +24,10 @@ from collections.abc import (
 from contextlib import suppress
 from functools import partial
 from itertools import islice
-from typing import Any, Final, Generic, Self, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, overload
 
-from kvclient._base.advice import AsyncHandleAdvice
+from kvclient._base.advice import AsyncHandleAdvice, refusal
+from kvclient._calls.async_one_pass import async_one_pass
 from kvclient._calls.members import K, V
 from kvclient._calls.validation import Key, require_several
 from kvclient.errors import Uncertain
@@ -225,6 +226,7 @@ class AsyncMappingAccess(AsyncHandleAdvice, Generic[K, V]):
     def __aiter__(self) -> AsyncIterator[K]:
         return self._names(None)
 
+    @async_one_pass
     def keys(self, *, r: int | None = None) -> AsyncIterator[K]:
         """Iterate over the fields or members, one page at a time.
 
@@ -240,6 +242,7 @@ class AsyncMappingAccess(AsyncHandleAdvice, Generic[K, V]):
         """
         return self._names(r)
 
+    @async_one_pass
     def items(self, *, r: int | None = None) -> AsyncIterator[tuple[K, V]]:
         """Iterate over the pairs, one page at a time.
 
@@ -255,6 +258,7 @@ class AsyncMappingAccess(AsyncHandleAdvice, Generic[K, V]):
         """
         return self._items(r)
 
+    @async_one_pass
     async def values(self, *, r: int | None = None) -> AsyncIterator[V]:
         """Iterate over the values or scores, one page at a time.
 
@@ -447,7 +451,10 @@ class EstimateAccess:
 
 
 class AsyncEstimateAccess:
-    """Empty async counterpart of `EstimateAccess`."""
+    """The async counterpart of `EstimateAccess`, which only explains the truth test."""
+
+    if not TYPE_CHECKING:
+        __bool__ = refusal("a truth test cannot be awaited: use `await x.count()`")
 
 
 class SequenceAccess(_Sized, Sequence[V]):

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import kvclient
+from kvclient._base.ttl import exact_expiry
 from kvnode.cli.data.files import GIVE_UP_AFTER, Loader
 from kvnode.cli.errors import CommandError
 from kvnode.cli.exports.from_redis.connection import (
@@ -270,7 +271,7 @@ class Copier:
         return " (a part of it may be stored)"
 
     def _ttl(self, found: _Found) -> float | kvclient.ExpiresAt | None:
-        return kvclient.ExpiresAt(found.expires_ms) if found.expires_ms else self._to.ttl_s
+        return exact_expiry(found.expires_ms) if found.expires_ms else self._to.ttl_s
 
 
 async def _inspect(source: Connection, keys: list[bytes]) -> list[_Found | Refused | None]:

@@ -98,12 +98,13 @@ def test_count_prints_only_the_number(run: Run, fake: Listed, on_terminal: OnTer
 @pytest.mark.parametrize("command", ["keys", "count", "collections"])
 def test_a_wildcard_that_matches_nothing_is_explained(run, fake, command):
     fake.keys, fake.count = lambda **_: iter(()), lambda **_: 0
-    status, _, output = run(command, "user:*", *SEEDS)
+    status, _, output = run(command, "user:*:name", *SEEDS)
     assert (status, "not a pattern" in output, output.endswith("prefix user:\n")) == (0, True, True)
 
 
 def test_a_wildcard_character_in_real_keys_is_not_explained(run, fake):
-    assert run("count", "user:*", *SEEDS) == (0, "3\n", "")
+    assert run("count", r"user:\*", *SEEDS) == (0, "3\n", "")
+    assert ("count", {"prefix": b"user:*", "r": None, "timeout": 30.0}) in fake.asked
 
 
 def test_a_slow_search_for_collections_is_abandoned(run, fake, monkeypatch):

@@ -47,7 +47,7 @@ def test_touch_returns_false_for_an_absent_key() -> None:
     def act(operation: Operation) -> None:
         operation.shown = b"0"
 
-    assert make_handle(act)[0].touch("k") is False
+    assert make_handle(act)[0].touch("k", ttl=1) is False
 
 
 @pytest.mark.parametrize(
@@ -66,7 +66,7 @@ def test_touch_and_ttl_raise_the_operations_error() -> None:
         operation.error = Unavailable("nobody is there")
 
     with pytest.raises(Unavailable):
-        make_handle(act)[0].touch("k")
+        make_handle(act)[0].touch("k", ttl=1)
     with pytest.raises(Unavailable):
         make_handle(act)[0].ttl("k")
 

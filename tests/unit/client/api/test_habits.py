@@ -1,21 +1,24 @@
 """What users of dict, redis-py and boto3 try first works, or the error says what to write."""
 
 import asyncio
+import copy
 import itertools
 import operator
 import pickle
 import re
-import time
-import warnings
 from dataclasses import astuple, make_dataclass
 
 import pytest
 
 import kvclient
 import kvnode
+from kvclient._admin.users import user_settings
 from kvclient._base import advice
 from kvclient._calls.feed_pages import changes_request
+from kvclient._calls.one_pass import one_pass
+from kvproto import kv_pb2 as pb
 from tests.support.certificates import Authority
+from tests.support.fakes.cluster import Hold
 
 
 def test_get_returns_the_default_only_for_an_absent_key(db):
@@ -115,51 +118,141 @@ def test_an_operator_on_the_async_client_names_its_replacement(attempt, instead)
             attempt(handle)
 
 
-def warned(attempt, *arguments):
-    """Return a call's result and its warnings, which must not be raised even as errors."""
-    with warnings.catch_warnings(action="error", record=True) as shown:
-        result = attempt(*arguments)
-    assert all((each.category, each.filename) == (RuntimeWarning, __file__) for each in shown)
-    return result, "".join(str(each.message) for each in shown)
-
-
 @pytest.mark.parametrize(
-    ("attempt", "result", "instead"),
-    [
-        (lambda db: bool(db.delete("token")), True, "delete_if"),
-        (lambda db: db.as_text().delete("token") == 1, False, "delete_if"),
-        (lambda db: any(db.delete_many(["token"])), True, "delete_if"),
-        (lambda db: bool(db.collection("c")), True, "count()"),
-        (lambda db: bool(db.as_json().collection("c")), True, "count()"),
-        (lambda db: bool(db.keys(prefix="user:")), True, "count()"),
-        (lambda _: bool(kvclient.AsyncClient("127.0.0.1:1").collection("c")), True, "count()"),
-        (lambda _: bool(kvclient.AsyncClient("127.0.0.1:1").hash("h")), True, "exists()"),
-        (lambda db: db.put("k", b"v", ttl=time.time() + 60) is None, False, "ExpiresAt"),
-        (lambda db: db.keys("user:*") is None, False, "prefix='user:'"),
-        (lambda db: db.as_text().items("*") is None, False, "leave it out"),
-        (lambda db: db.collection("c").keys("user:*") is None, False, "prefix='user:'"),
-        (lambda db: db.collection("c").range(prefix=b"a*") is None, False, "prefix='a'"),
-    ],
+    "use",
+    [bool, int, lambda x: x == 1, lambda x: x != 0, lambda x: x > 0, lambda x: sum([x])],
     ids=itertools.count(),
 )
-def test_a_habit_with_a_misleading_result_warns_at_the_callers_line(db, attempt, result, instead):
-    found, text = warned(attempt, db)
-    assert found is result and instead in text
+def test_the_result_of_a_delete_is_no_count(db, use):
+    result = db.delete("token")
+    others = db.as_text().delete("token"), db.collection("c").delete("k"), *db.delete_many(["k"])
+    for each in (result, *others, copy.copy(result), pickle.loads(pickle.dumps(result))):
+        with pytest.raises(TypeError, match="delete_if"):
+            use(each)
 
 
-def test_a_pattern_as_the_prefix_of_the_feed_warns(db):
-    with pytest.warns(RuntimeWarning, match="prefix='user:'"):
-        changes_request(
-            "default", None, prefix="user:*", snapshot=False, shard=(0, 1), limit=1, wait=0
-        )
+def unconnected():
+    return kvclient.AsyncClient("127.0.0.1:1")
 
 
-def test_ordinary_uses_do_not_warn(db):
-    def use():
-        db.keys("a*b")
-        return all([db, db.as_json(), db.put("k", b"v", ttl=1e8), db.delete("k").acked_by])
+def listings(db):
+    room = db.collection("c")
+    yield from (db.keys(), db.items(), db.rows(), db.key_types(), db.collections(), db.watch())
+    yield from (db.collection_rows(), db.as_text().keys(), db.as_json().watch())
+    yield from (room.keys(), room.range(), room.as_text().items())
 
-    assert warned(use) == (True, "")
+
+def test_a_listing_refuses_a_truth_test_and_in(db):
+    other = unconnected()
+    fields = other.hash("h")
+    for each in (*listings(db), *listings(other), fields.keys(), fields.items(), fields.values()):
+        with pytest.raises(TypeError, match="count"):
+            bool(each)
+        with pytest.raises(TypeError, match="key in db"):
+            operator.contains(each, "a")
+
+
+def test_what_cannot_read_its_truth_refuses_the_test():
+    db = unconnected()
+    handles = db.hash("k"), db.set("k"), db.list("k"), db.sorted_set("k"), db.hyperloglog("k")
+    page = kvclient.ChangePage([], "cursor", caught_up=True, in_snapshot=False)
+    for each in (*handles, db.collection("c"), db.as_json().collection("c"), page):
+        with pytest.raises(TypeError):
+            bool(each)
+
+
+@pytest.mark.parametrize("keys", [[], [b"a"], [b"\xff"]])
+def test_a_blocking_collection_is_true_if_it_has_an_entry(db, cluster, keys):
+    limits = []
+
+    def page(request):
+        limits.append(request.limit)
+        return pb.ListResponse(entries=[pb.ListEntry(key=key) for key in keys])
+
+    for node in cluster.nodes:
+        node.on_list = page
+    assert bool(db.collection("c")) == bool(db.as_json().collection("c")) == bool(keys)
+    assert set(limits) == {1}
+
+
+def test_a_generated_listing_does_not_pretend_to_end_after_an_error_or_a_first_pass():
+    @one_pass
+    def rows(*divisors):
+        yield from (6 // each for each in divisors)
+
+    whole, broken = rows(1, 2), rows(1, 0, 2)
+    assert (list(whole), next(whole, None)) == ([6, 3], None)
+    with pytest.raises(ZeroDivisionError):
+        list(broken)
+    for each in (whole, broken):
+        with pytest.raises(TypeError, match="request a new"):
+            list(each)
+
+
+PREFIXED = [
+    lambda db, prefix: db.keys(prefix),
+    lambda db, prefix: db.as_text().items(prefix),
+    lambda db, prefix: db.rows(prefix),
+    lambda db, prefix: db.collections(prefix),
+    lambda db, prefix: db.count(prefix),
+    lambda db, prefix: db.collection("c").range(prefix),
+    lambda db, prefix: db.collection("c").delete_range(prefix=prefix),
+    lambda _, prefix: changes_request(
+        "default", None, prefix=prefix, snapshot=False, shard=(0, 1), limit=1, wait=0
+    ),
+    lambda _, prefix: user_settings("ada", None, [kvclient.Right("read", "carts", prefix)]),
+]
+
+
+@pytest.mark.parametrize("call", PREFIXED, ids=itertools.count())
+def test_only_a_prefix_of_bytes_may_end_in_a_star(db, cluster, call):
+    with pytest.raises(kvclient.InvalidRequest, match="prefix='user:'"):
+        call(db, "user:*")
+    assert not cluster.received
+    call(db, b"user:*")
+    call(db, "a*b")
+
+
+def test_crossed_bounds_are_refused_only_in_reverse(db):
+    room = db.collection("c")
+    for scan in (room.range, room.keys, room.as_text().range):
+        for bounds in (("z", "a"), ("z", "")):
+            with pytest.raises(kvclient.InvalidRequest):
+                scan(*bounds, reverse=True)
+        assert [*scan("z", "a"), *scan("a", "a", reverse=True), *scan(end="", reverse=True)] == []
+    with pytest.raises(kvclient.InvalidRequest):
+        list(db.sorted_set("board").between(100, 9.5, reverse=True))
+
+
+def test_a_collection_refuses_a_single_unnamed_bound(db, cluster):
+    room, other = db.collection("c"), unconnected().collection("c")
+    for each in (room, room.as_text()):
+        for call in (each.delete_range, each.keys, each.count):
+            with pytest.raises(TypeError, match=r"prefix=.*start="):
+                call("ada:")
+    with pytest.raises(TypeError, match="prefix="):
+        asyncio.run(other.delete_range("ada:"))
+    assert not cluster.received
+    assert room.count("a", "b") == room.count("a", end="b") == room.delete_range(start="a") == 0
+
+
+def test_resolving_a_clear_deletes_no_later_entry(db, cluster):
+    room = db.collection("c")
+    for node in cluster.nodes:
+        node.script = lambda _: Hold()
+        node.on_list = lambda _: pb.ListResponse(entries=[pb.ListEntry(key=b"later")])
+    with pytest.raises(kvclient.Uncertain) as raised:
+        room.clear(timeout=0.2)
+    for node in cluster.nodes:
+        node.script = lambda _: None
+    room.put("later", b"v")
+    with pytest.raises(kvclient.Uncertain, match="cannot be resolved"):
+        raised.value.resolve()
+    assert room.get("later") == b"v"
+
+
+def test_clients_and_the_results_of_puts_are_true(db):
+    assert all([db, db.as_json(), unconnected(), db.put("k", b"v"), db.delete("k").acked_by])
 
 
 def test_the_result_of_a_delete_is_otherwise_a_write_result(db):

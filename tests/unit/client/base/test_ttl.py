@@ -1,11 +1,17 @@
 """The `ttl` argument of a write: the default, a duration, no expiry, or an absolute time."""
 
+import asyncio
 import math
+import pickle
+import time
+from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
 
-from kvclient import ExpiresAt, InvalidRequest
+from kvclient import AsyncClient, ExpiresAt, InvalidRequest, UnknownKeyspace
 from kvclient._api.counters import Counters
+from kvclient.django import KvnodeCache
+from kvproto import kv_pb2 as pb
 from kvproto.formats.expiry import NEVER
 from tests.support.fakes.connection import FakeConnection
 
@@ -50,6 +56,73 @@ def test_an_expiry_in_the_past_is_written_once_and_unchanged(db, cluster):
 def test_an_absolute_expiry_must_be_whole_milliseconds(value, error):
     with pytest.raises(error):
         ExpiresAt(value)
+
+
+def test_an_absolute_expiry_takes_a_datetime_with_a_time_zone():
+    when = datetime(2100, 1, 1, 2, 0, 0, 123_999, timezone(timedelta(hours=2)))
+    assert ExpiresAt(when) == ExpiresAt(LATER_MS) == pickle.loads(pickle.dumps(ExpiresAt(when)))
+    assert ExpiresAt(datetime(1970, 1, 1, tzinfo=UTC)) == ExpiresAt(1)
+    with pytest.raises(InvalidRequest):
+        ExpiresAt(when.replace(tzinfo=None))
+
+
+@pytest.mark.parametrize("per_second", [1, 10**6, 10**9])
+def test_an_absolute_expiry_in_another_unit_is_refused(per_second):
+    with pytest.raises(InvalidRequest):
+        ExpiresAt(1_800_000_000 * per_second)
+
+
+@pytest.mark.parametrize("per_second", [1, 1_000])
+@pytest.mark.parametrize("ahead_s", [-3_600, 60, 10 * 365 * 86_400])
+def test_a_unix_time_is_refused_as_a_ttl(db, cluster, per_second, ahead_s):
+    ttl = (time.time() + ahead_s) * per_second
+    for call in (
+        lambda: db.put("k", b"v", ttl=ttl),
+        lambda: db.put_many([("k", b"v", ttl)]),
+        lambda: db.put_if("k", b"v", absent=True, ttl=ttl),
+        lambda: db.touch("k", ttl=ttl),
+        lambda: db.incr("k", ttl=ttl),
+        lambda: db.get_or_set("k", bytes, ttl=ttl),
+        lambda: db.lock("k", ttl=ttl),
+        lambda: db.hash("k").expire(ttl),
+        lambda: db.set("k").add("a", ttl=ttl),
+        lambda: db.create_keyspace("k", ttl=int(ttl)),
+        lambda: KvnodeCache(cluster.seeds, {}).set("k", 1, timeout=ttl),
+    ):
+        with pytest.raises(InvalidRequest, match="Unix time"):
+            call()
+    assert not cluster.received
+
+
+def test_a_deliberately_long_ttl_is_accepted(db):
+    for years in (10, 30, 100):
+        db.put("k", b"v", ttl=years * 365 * 86_400)
+    db.put("k", b"v", ttl=timedelta(days=60 * 365))
+
+
+def test_a_touch_without_a_ttl_needs_a_default_ttl(db, cluster):
+    async def touch(keyspace):
+        other = AsyncClient(cluster.seeds)  # It has not connected yet.
+        try:
+            return await other.keyspace(keyspace).touch("k")
+        finally:
+            await other.close()
+
+    for each in (db, db.as_json(), db.collection("c")):
+        with pytest.raises(InvalidRequest, match="ttl="):
+            each.touch("k")
+    with pytest.raises(InvalidRequest, match="ttl="):
+        asyncio.run(touch("default"))
+    with pytest.raises(UnknownKeyspace):
+        db.keyspace("nowhere").touch("k")
+    assert not cluster.received
+    assert db.keyspace("brief").touch("k") and asyncio.run(touch("brief"))
+
+
+def test_a_touch_finds_a_default_ttl_that_another_client_has_just_set(db, cluster):
+    cluster.keyspaces["default"] = pb.Keyspace(name="default", n=3, r=2, w=2, ttl_ms=60_000)
+    cluster.epoch += 1
+    assert db.touch("k")
 
 
 def test_a_decrement_takes_a_ttl():

@@ -157,27 +157,28 @@ def test_scans_succeed_while_each_node_in_turn_is_down(
         node.start()
 
 
-def test_a_second_loop_over_a_finished_listing_warns_at_that_loop(db):
+def test_a_second_loop_over_a_finished_listing_raises(db):
     for listing in (db.keys(), db.collection(ROOM).range(limit=4), db.as_text().items()):
         assert list(listing)
-        with pytest.warns(RuntimeWarning, match="already read") as warned:
-            assert list(listing) == []
-        assert warned[0].filename == __file__
+        with pytest.raises(TypeError, match="already read"):
+            list(listing)
+        with pytest.raises(TypeError, match="already read"):
+            db.delete_many(listing)
+        assert (next(listing, None), next(listing, None)) == (None, None)
 
 
-def test_a_second_async_loop_over_a_finished_listing_warns(db, cluster):
+def test_a_second_async_loop_over_a_finished_listing_raises(db, cluster):
     async def main():
         async with kvclient.AsyncClient(cluster.seeds) as client:
             listing = client.keys()
             assert len([key async for key in listing]) == 10
-            with pytest.warns(RuntimeWarning, match="already read"):
-                assert [key async for key in listing] == []
+            with pytest.raises(TypeError, match="already read"):
+                aiter(listing)
 
     asyncio.run(main())
 
 
-@pytest.mark.filterwarnings("error")
-def test_continuing_a_listing_or_taking_chunks_of_its_iterator_does_not_warn(db):
+def test_a_listing_can_be_continued_and_its_iterator_read_in_chunks(db):
     listing = db.collection(ROOM).keys()
     assert [next(listing), *itertools.islice(listing, 2), *listing] == NAMES
     rows, chunks = iter(db.collection(ROOM).keys()), []
