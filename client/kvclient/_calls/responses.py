@@ -81,7 +81,7 @@ class _DeleteResult(WriteResult):
     def __eq__(self, other: object) -> bool:
         if isinstance(other, int | float):
             raise TypeError(_NO_COUNT)
-        return isinstance(other, WriteResult) and astuple(self) == astuple(other)
+        return astuple(self) == astuple(other) if isinstance(other, WriteResult) else NotImplemented
 
     def __repr__(self) -> str:
         return repr(WriteResult(*astuple(self)))

@@ -25,7 +25,7 @@ def show(arguments: Arguments) -> int:
         raise UsageError("--to-end needs START, and no END")
     if arguments.delete and has_only_start and not arguments.to_end:
         raise UsageError(
-            "START is not a prefix: pass it as --prefix to delete the keys that begin with it, "
+            "START is not a prefix: pass it as --prefix to select the keys that begin with it, "
             "or add END or --to-end"
         )
     with opened(arguments) as place:
