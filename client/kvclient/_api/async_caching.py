@@ -1,12 +1,13 @@
 """`get_or_set`, which keeps callers that miss the same key from all computing its value.
 
 The caller that computes holds a lock. The others do not queue for it, because they want the value,
-and would get it one at a time. They poll the key and the lock instead. The requests of one call are
-in `kvclient._api.async_cache_miss`.
+and would get it one at a time. They poll the key, the holder's shared result and the lock instead.
+The requests of one call are in `kvclient._api.async_cache_miss`.
 
 Invariants:
 - The lock only saves work. If the cluster cannot grant it or store the value, the call succeeds.
-- A waiter gets a value only by reading the key, so it never gets a result that was invalidated.
+- A waiter gets the key's value, or the result of a computation that began after its call did. An
+  invalidation that preceded the call therefore preceded that computation too.
 """
 
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
@@ -16,7 +17,12 @@ from datetime import timedelta
 from typing import Any, cast
 
 from kvclient._api.async_cache_miss import AsyncCacheMiss
-from kvclient._base.background import AsyncCompute, async_result_of, async_sleep
+from kvclient._base.background import (
+    AsyncCompute,
+    async_require_compute,
+    async_result_of,
+    async_sleep,
+)
 from kvclient._base.randomness import RANDOM
 from kvclient._base.ttl import TTL
 from kvclient._calls import conditions, validation
@@ -31,10 +37,6 @@ from kvproto.process.real_time import monotonic
 
 _POLL_S = 0.01, 0.25
 """The limits of a waiter's pause, which doubles after each poll."""
-_HOLDERS_MAX = 2
-"""How many computations a caller waits for. One that stores nothing causes no stampede, but if
-the next stores nothing either, the callers would otherwise compute one after another.
-"""
 
 
 class AsyncCaching(KeyspaceView[AsyncConnection]):
@@ -54,9 +56,9 @@ class AsyncCaching(KeyspaceView[AsyncConnection]):
 
         Of the callers that miss at once, in any process, one computes and the others wait. If that
         one fails or dies, another takes over, and after that all compute at once. The result is not
-        stored if the key is put or deleted meanwhile. A caller gets its result even if the cluster
-        is unavailable or refuses to store it. In a `local` keyspace, one caller computes in each
-        region, and none waits for another region.
+        stored if the key is put or deleted meanwhile, and the waiters then share the next
+        computation. A caller gets its result even if the cluster is unavailable or refuses to store
+        it. In a `local` keyspace, one caller computes in each region, and none waits for another.
 
         Args:
             key: The key, as str or bytes.
@@ -73,6 +75,7 @@ class AsyncCaching(KeyspaceView[AsyncConnection]):
             The stored or computed value.
 
         Raises:
+            TypeError: `compute` returned something other than bytes, or needs the asyncio client.
             InvalidRequest: An argument is invalid.
             PermissionDenied: The user may not read the key.
             WrongType: The key is a hash, a list or another data type.
@@ -97,6 +100,7 @@ class AsyncCaching(KeyspaceView[AsyncConnection]):
     ) -> T:
         """Run `get_or_set` for values in a format. The typed views call this too."""
         validation.require_callable("compute", compute)
+        async_require_compute(compute)
         ttl_ms = validation.ttl_milliseconds(ttl)
         try:
             lease_s = conditions.lease_seconds(lease)
@@ -112,8 +116,10 @@ class AsyncCaching(KeyspaceView[AsyncConnection]):
         try:
             # The key is read again under the lock, because the last holder may just have stored it.
             while (found := await miss.read()) is None and miss.may_store and not miss.has_lock:
+                if miss.waiting.is_futile:
+                    break
                 if await miss.must_wait(lease_s):
-                    if len(miss.holders) > _HOLDERS_MAX or (left_s := until - monotonic()) <= 0:
+                    if (left_s := until - monotonic()) <= 0:
                         break
                     pause_s = backoff(RANDOM.uniform, *_POLL_S, polls, least=0.5)
                     await async_sleep(min(left_s, pause_s))

@@ -16,6 +16,8 @@ A miss in a collection checks that marker as it checks the key, and once more af
 A value that is not in the caller's format counts as absent, and its context lets the result
 replace it.
 
+The holder of the lock also passes its result to the waiters (kvclient._calls.shared_results).
+
 Invariants:
 - In doubt, the result is not stored.
 - The requests that fail delay the caller by one timeout in all.
@@ -38,9 +40,10 @@ from kvclient._base.ttl import ExpiresAt, Lifetime
 from kvclient._calls import responses, validation
 from kvclient._calls.computations import CacheKey, is_computing
 from kvclient._calls.connection import Connection
-from kvclient._calls.first_fills import is_stored
-from kvclient._calls.formats import Format, T
+from kvclient._calls.first_fills import fill_after, is_stored
+from kvclient._calls.formats import BYTES, Format, T
 from kvclient._calls.lock_state import LockState
+from kvclient._calls.shared_results import REQUEST, SHARED_TTL_MS, SharedResult, Waiting
 from kvclient._routing.conditional import ConditionalOperation
 from kvclient._routing.kinds import FILL, GET, optional
 from kvclient._routing.operation import Operation
@@ -88,6 +91,15 @@ def _lock_name(name: Name, region: str = "") -> Entry:
     return Entry(prefix + CACHE_LOCK_SUFFIX, digest.hexdigest().encode())
 
 
+def _shared_name(name: Name, region: str) -> Entry:
+    """Return the name of the hidden entry for a key's shared result.
+
+    The zero byte keeps a right for the prefix `shop:` from covering the result of the key `shop`.
+    """
+    padded = name + b"\0" if isinstance(name, bytes) else Entry(name.collection + b"\0", name.key)
+    return _lock_name(padded, f"{region} result")
+
+
 def range_marker(collection: bytes) -> Entry:
     """Return the entry whose delete invalidates all computations in a collection."""
     return _lock_name(Entry(collection, b""))  # No key is empty, so no lock has this name.
@@ -128,9 +140,13 @@ class _AsyncComputeLock(Lease):
         """Whether the lock vanished before its lease ended, as it does in a flush."""
 
     @property
-    def holder(self) -> bytes | None:
-        """The holder that the latest request has found."""
-        return self._seen.holder
+    def seen(self) -> LockState:
+        """The state that the latest request has found or written."""
+        return self._seen
+
+    def is_held(self) -> bool:
+        """Return whether no other caller has taken the lock over."""
+        return self.remaining > 0
 
     def _send(self, operation: ConditionalOperation) -> ConditionalOperation:
         if self._is_held:  # Renewals do not delay the caller.
@@ -176,8 +192,9 @@ class CacheMiss(Generic[T]):
         self._connection, self._session = connection, session
         self._keyspace, self._name = keyspace, name
         self._budget = _Budget(timeout_s)
-        self.holders: set[bytes] = set()
-        """The other callers that were seen to hold the lock."""
+        self.waiting = Waiting()
+        self._may_ask = True
+        """Whether no request for a shared result has failed."""
         self._lock: _AsyncComputeLock | RegionalLock | None = None
         self._watcher: Repeater | None = None
         self.may_store = False
@@ -189,7 +206,7 @@ class CacheMiss(Generic[T]):
         """When the latest read that found no write began, and how soon the next one must end."""
 
     def read(self) -> tuple[T] | None:
-        """Return the key's value in a tuple, or None if it is absent or cannot be read now."""
+        """Return the key's value or a shared result in a tuple, or None if there is neither now."""
         self.may_store, began = False, _now()
         with self._optional("read", (CorruptData, Overloaded, Timeout, Unavailable)):
             with self._budget.request() as timeout_s:
@@ -197,7 +214,37 @@ class CacheMiss(Generic[T]):
             if (found := self._decoded(get)) is not None:
                 return found
             self._note_absence(get, began)
+        return self._take_shared() if self.may_store and self.waiting.since else None
+
+    def _take_shared(self) -> tuple[T] | None:
+        """Return a result that was computed since this call began, or else ask for one."""
+        if not self._may_ask:
+            return None
+        self._may_ask = False
+        with self._optional("wait"):
+            get = self._get_shared()
+            if get.value is None:
+                self._put_shared(get, REQUEST)
+            elif (value := self.waiting.take(get.value)) is not None:
+                with suppress(DecodeError):  # The holder uses another view.
+                    return (self._decode(value),)
+            self._may_ask = True
         return None
+
+    def _get_shared(self) -> Operation:
+        name = _shared_name(self._name, self._connection.local_region(self._keyspace))
+        get = Operation(self._keyspace, name, GET)
+        with self._budget.request() as timeout_s:
+            self._connection.finish(get, timeout_s, None)
+            responses.require_answer(get)
+        return get
+
+    def _put_shared(self, get: Operation, value: bytes) -> bool:
+        fill = fill_after(get, value, SHARED_TTL_MS, self._connection)
+        fill.generation = self._generation
+        with self._budget.request() as timeout_s:
+            self._connection.finish(fill, timeout_s, None)
+            return is_stored(fill)
 
     @contextmanager
     def _optional(
@@ -261,7 +308,8 @@ class CacheMiss(Generic[T]):
             try:
                 self._lock = lock.acquire()
             except LockTimeout:
-                self.holders.update(filter(None, [lock.holder]))
+                if lock.seen.holder:
+                    self.waiting.note_holder(lock.seen.holder, lock.seen.version)
                 return True
         return False
 
@@ -320,28 +368,51 @@ class CacheMiss(Generic[T]):
         return bool(get.timestamp) and get.seen != self._marker_context
 
     def store(self, result: T, ttl_ms: Lifetime) -> T:
-        """Store a result unless the key has been written. Return the value for the caller."""
-        value: bytes | None
+        """Store a result unless the key has been written, and share it with the waiters.
+
+        Return the value for the caller, or raise the error of a result that cannot be encoded.
+        """
+        value = self._encode(result)
+        result, found = self._decode(value), None
+        if self.may_store:
+            with self._optional("store"):
+                found = self._store(value, ttl_ms)
+        with self._optional("share"):
+            self._share(value)
+        return result if found is None else found[0]
+
+    def _encode(self, result: T) -> bytes:
+        if self._format is BYTES and isinstance(result, bytes):
+            return result  # One that is too large fails only to be stored.
         try:
-            value = self._format.encode(result)
-            result = self._decode(value)
-        except (TypeError, KVError) as error:
-            self._warn("encode", error)
-            value = None
-        if not self.may_store:
-            return result
-        with self._optional("store"):
-            # A write that the check misses is newer than this, so it wins over the result.
-            timestamp = max(self._connection.wall_ms() << LOGICAL_BITS, self._floor + 1)
-            with self._budget.request() as timeout_s:
-                get = self._check(timeout_s)
-            if (found := self._decoded(get)) is not None:
-                return found[0]
-            if value is not None and self.may_store:
-                fill = self._fill(validation.value_bytes(value), ttl_ms, timestamp)
-                if self._marker is not None and fill.error is None:
-                    self._retract_if_range_deleted(fill)
-        return result
+            return self._format.encode(result)
+        except TypeError as error:
+            advice = ": return a value, or use as_json(), which caches None" * (result is None)
+            raise TypeError(f"the result of compute cannot be cached: {error}{advice}") from error
+
+    def _store(self, value: bytes, ttl_ms: Lifetime) -> tuple[T] | None:
+        """Fill the key, or return the value that another client has given it meanwhile."""
+        # A write that the check misses is newer than this, so it wins over the result.
+        timestamp = max(self._connection.wall_ms() << LOGICAL_BITS, self._floor + 1)
+        with self._budget.request() as timeout_s:
+            get = self._check(timeout_s)
+        if (found := self._decoded(get)) is None and self.may_store:
+            fill = self._fill(validation.value_bytes(value), ttl_ms, timestamp)
+            if self._marker is not None and fill.error is None:
+                self._retract_if_range_deleted(fill)
+        return found
+
+    def _share(self, value: bytes) -> None:
+        """Pass a result to the waiters. Even a stored one can be gone before they read the key."""
+        if (lock := self._lock) is None:
+            return
+        get = self._get_shared()
+        # After an invalidation an expired request counts too, because a waiter may be renewing it.
+        is_wanted = get.value is not None or (get.timestamp and not self.may_store)
+        if is_wanted and lock.is_held():
+            shared = SharedResult(lock.token, lock.seen.holder or b"", value).encode()
+            if not self._put_shared(get, validation.value_bytes(shared)):
+                self._put_shared(self._get_shared(), shared)
 
     def _retract_if_range_deleted(self, fill: Operation) -> None:
         """Remove a stored result that the scan of a concurrent `delete_range` may have missed."""

@@ -3,12 +3,13 @@
 """`get_or_set`, which keeps callers that miss the same key from all computing its value.
 
 The caller that computes holds a lock. The others do not queue for it, because they want the value,
-and would get it one at a time. They poll the key and the lock instead. The requests of one call are
-in `kvclient._api.cache_miss`.
+and would get it one at a time. They poll the key, the holder's shared result and the lock instead.
+The requests of one call are in `kvclient._api.cache_miss`.
 
 Invariants:
 - The lock only saves work. If the cluster cannot grant it or store the value, the call succeeds.
-- A waiter gets a value only by reading the key, so it never gets a result that was invalidated.
+- A waiter gets the key's value, or the result of a computation that began after its call did. An
+  invalidation that preceded the call therefore preceded that computation too.
 """
 
 from __future__ import annotations
@@ -17,7 +18,12 @@ from datetime import timedelta
 from typing import Any, cast
 
 from kvclient._api.cache_miss import CacheMiss
-from kvclient._base.background import Compute, result_of, sleep
+from kvclient._base.background import (
+    Compute,
+    require_compute,
+    result_of,
+    sleep,
+)
 from kvclient._base.randomness import RANDOM
 from kvclient._base.ttl import TTL
 from kvclient._calls import conditions, validation
@@ -32,10 +38,6 @@ from kvproto.process.real_time import monotonic
 
 _POLL_S = 0.01, 0.25
 """The limits of a waiter's pause, which doubles after each poll."""
-_HOLDERS_MAX = 2
-"""How many computations a caller waits for. One that stores nothing causes no stampede, but if
-the next stores nothing either, the callers would otherwise compute one after another.
-"""
 
 
 class Caching(KeyspaceView[Connection]):
@@ -55,9 +57,9 @@ class Caching(KeyspaceView[Connection]):
 
         Of the callers that miss at once, in any process, one computes and the others wait. If that
         one fails or dies, another takes over, and after that all compute at once. The result is not
-        stored if the key is put or deleted meanwhile. A caller gets its result even if the cluster
-        is unavailable or refuses to store it. In a `local` keyspace, one caller computes in each
-        region, and none waits for another region.
+        stored if the key is put or deleted meanwhile, and the waiters then share the next
+        computation. A caller gets its result even if the cluster is unavailable or refuses to store
+        it. In a `local` keyspace, one caller computes in each region, and none waits for another.
 
         Args:
             key: The key, as str or bytes.
@@ -74,6 +76,7 @@ class Caching(KeyspaceView[Connection]):
             The stored or computed value.
 
         Raises:
+            TypeError: `compute` returned something other than bytes, or needs the asyncio client.
             InvalidRequest: An argument is invalid.
             PermissionDenied: The user may not read the key.
             WrongType: The key is a hash, a list or another data type.
@@ -98,6 +101,7 @@ class Caching(KeyspaceView[Connection]):
     ) -> T:
         """Run `get_or_set` for values in a format. The typed views call this too."""
         validation.require_callable("compute", compute)
+        require_compute(compute)
         ttl_ms = validation.ttl_milliseconds(ttl)
         try:
             lease_s = conditions.lease_seconds(lease)
@@ -111,8 +115,10 @@ class Caching(KeyspaceView[Connection]):
         try:
             # The key is read again under the lock, because the last holder may just have stored it.
             while (found := miss.read()) is None and miss.may_store and not miss.has_lock:
+                if miss.waiting.is_futile:
+                    break
                 if miss.must_wait(lease_s):
-                    if len(miss.holders) > _HOLDERS_MAX or (left_s := until - monotonic()) <= 0:
+                    if (left_s := until - monotonic()) <= 0:
                         break
                     pause_s = backoff(RANDOM.uniform, *_POLL_S, polls, least=0.5)
                     sleep(min(left_s, pause_s))

@@ -24,6 +24,7 @@ from kvclient._base.ttl import ExpiresAt, Lifetime
 from kvclient._calls import responses, validation
 from kvclient._calls.connection import Connection
 from kvclient._calls.first_fills import fill_after, is_stored
+from kvclient._calls.lock_state import LockState
 from kvclient._routing.kinds import GET
 from kvclient._routing.operation import Operation
 from kvclient.errors import KVError, LockTimeout
@@ -46,20 +47,33 @@ class RegionalLock:
         self._latest = Operation(keyspace, name, GET)
         """The read of the lock, and then the latest fill that has been stored."""
         self._renewer: Repeater | None = None
-        self.holder: bytes | None = None
-        """The holder that the read has found."""
+        self.seen = LockState()
+        """The holder that the read has found, or this one. A timestamp serves as the version."""
+
+    @property
+    def token(self) -> int:
+        """The timestamp with which the lock was taken. It exceeds those of the holder before."""
+        return self.seen.version
 
     def acquire(self) -> Self:
         """Take the lock and keep renewing it, or raise LockTimeout if another caller has it."""
         with self._request() as timeout_s:
             self._connection.finish(self._latest, timeout_s, None)
-            self.holder = responses.value_of(self._latest)
-        if self.holder is None:
+            self.seen = LockState(self._latest.timestamp, responses.value_of(self._latest))
+        if self.seen.holder is None:
             with self._request() as timeout_s:
                 if self._write(self._ttl_ms, timeout_s):
+                    self.seen = LockState(self._latest.timestamp, self._owner)
                     self._renewer = Repeater(self._renew, self._pause_s)
                     return self
         raise LockTimeout("another caller is computing the value")
+
+    def is_held(self) -> bool:
+        """Return whether the lock names this caller. Of two concurrent holders, only one stays."""
+        get = Operation(self._latest.keyspace, self._latest.key, GET)
+        with self._request() as timeout_s:
+            self._connection.finish(get, timeout_s, None)
+            return responses.value_of(get) == self._owner
 
     def release(self) -> None:
         """Free the lock, unless another caller has taken it over."""

@@ -14,6 +14,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from contextvars import ContextVar
+from inspect import iscoroutine, iscoroutinefunction
 from typing import Any, TypeAlias, TypeVar
 
 from kvclient._base.forks import forks_unsafely, will_discard_threads
@@ -34,15 +35,46 @@ is_background: ContextVar[bool] = ContextVar("is_background", default=False)
 """Whether this thread or task is a repeater, whose calls the application has not asked for."""
 
 
+_NEEDS_ASYNC_CLIENT = (
+    "a blocking call cannot await an async function: pass a plain function, or use "
+    "kvclient.AsyncClient"
+)
+
+
+def require_compute(compute: Compute[object]) -> None:
+    """Raise TypeError for a function that is known to be async before it is called."""
+    if iscoroutinefunction(compute):
+        raise TypeError(_NEEDS_ASYNC_CLIENT)
+
+
+def async_require_compute(compute: AsyncCompute[object]) -> None:
+    """Do nothing, because a task can use both kinds of function."""
+
+
+def unless_coroutine(result: T, message: str) -> T:
+    """Return what a function of the application has returned, or raise TypeError for a coroutine.
+
+    The coroutine is closed, so that Python does not also warn that it was never awaited.
+    """
+    if iscoroutine(result):
+        result.close()
+        raise TypeError(message)
+    return result
+
+
 def result_of(compute: Compute[T]) -> T:
-    """Call a function of the application."""
-    return compute()
+    """Call a function of the application. Raise TypeError if its result would need an `await`."""
+    result = unless_coroutine(compute(), _NEEDS_ASYNC_CLIENT)
+    if asyncio.isfuture(result):
+        raise TypeError(_NEEDS_ASYNC_CLIENT)
+    return result
 
 
 async def async_result_of(compute: AsyncCompute[T]) -> T:
     """Call a function of the application, and await its result if that is awaitable."""
     result = compute()
-    return await result if isinstance(result, Awaitable) else result
+    value: T = await result if isinstance(result, Awaitable) else result
+    return unless_coroutine(value, "the async function returned a coroutine: `await` it there")
 
 
 def sleep(seconds: float) -> None:

@@ -13,7 +13,7 @@ import pytest
 import kvclient
 from kvclient._api import cache_miss, caching, lease
 from kvclient._routing.conditional import ConditionalOperation
-from kvclient.bounds import KEY_BYTES
+from kvclient.bounds import KEY_BYTES, VALUE_BYTES
 from kvnode.core.ring.rights import Right, Role, User
 from kvproto.formats.reserved import LOCK_WRITE_MARK
 from tests.support.fakes.registers import LOSE_RESPONSE, REFUSE, START_MS, Registers
@@ -131,10 +131,10 @@ def test_a_waiter_computes_once_two_other_callers_have_stored_nothing(nodes, cac
     hand_over()
     monkeypatch.setattr(caching, "sleep", hand_over)
     assert cache.get_or_set("k", lambda: b"mine") == cache.get("k") == b"mine"
-    assert nodes.now == pytest.approx(2.15, abs=0.15)
+    assert nodes.now == pytest.approx(2.3, abs=0.3)
 
 
-@pytest.mark.parametrize("answered", range(6))
+@pytest.mark.parametrize("answered", range(7))
 def test_an_outage_at_any_step_costs_one_timeout(nodes, cache, answered):
     nodes.answered = answered
     assert cache.get_or_set("k", lambda: b"v", timeout=2) == b"v"
@@ -229,11 +229,23 @@ def test_replacing_a_value_in_another_format_undoes_no_write(nodes, cache, writt
 
 
 @pytest.mark.parametrize("result", [{1, 2}, math.nan, "\ud800"], ids=ascii)
-def test_a_result_that_cannot_be_encoded_is_returned_with_a_warning(cache, result, caplog):
+def test_a_result_that_cannot_be_encoded_raises_and_frees_the_lock(nodes, cache, result):
     for keys in (cache, cache.as_text(), cache.as_json()):
-        assert keys.get_or_set("k", lambda: result) is result
+        with pytest.raises((TypeError, kvclient.InvalidRequest)):
+            keys.get_or_set("k", lambda: result)
+        assert [each.value for each in nodes.keys.values()] == [None]
     assert cache.get("k") is None
-    assert [each.step for each in caplog.records] == ["encode"] * 3
+
+
+def test_a_result_of_none_raises_unless_the_view_can_cache_it(cache):
+    for keys in (cache, cache.as_text()):
+        with pytest.raises(TypeError, match="as_json"):
+            keys.get_or_set("k", lambda: None)
+
+
+def test_a_result_above_the_largest_value_is_returned_with_a_warning(cache, caplog):
+    assert len(cache.get_or_set("k", lambda: bytes(VALUE_BYTES + 1))) == VALUE_BYTES + 1
+    assert [each.step for each in caplog.records] == ["store"]
 
 
 def test_a_computation_that_requests_its_own_key_does_not_wait(nodes, cache):
