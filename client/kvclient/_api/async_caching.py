@@ -97,8 +97,12 @@ class AsyncCaching(KeyspaceView[AsyncConnection]):
         lease: float | timedelta,
         wait: float | timedelta,
         timeout: float | None,
+        group: bytes = b"",
     ) -> T:
-        """Run `get_or_set` for values in a format. The typed views call this too."""
+        """Run `get_or_set` for values in a format. The typed views and Django's cache call this.
+
+        A key outside a collection can name a `group`, whose range marker then invalidates it too.
+        """
         validation.require_callable("compute", compute)
         async_require_compute(compute)
         ttl_ms = validation.ttl_milliseconds(ttl)
@@ -128,7 +132,7 @@ class AsyncCaching(KeyspaceView[AsyncConnection]):
                     break
             if found is not None:
                 return found[0]
-            await miss.watch()
+            await miss.watch(group or self._collection)
             with computing(miss.cache_key):
                 result = await async_result_of(compute)
             return await miss.store(result, ttl_ms)

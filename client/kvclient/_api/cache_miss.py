@@ -200,7 +200,7 @@ class CacheMiss(Generic[T]):
         self.may_store = False
         """Whether the latest `read` has found the key absent, and no write has been seen since."""
         self._context = self._marker_context = b""
-        self._marker = None if isinstance(name, bytes) else range_marker(name.collection)
+        self._marker: Entry | None = None
         self._floor = self._generation = 0
         self._checked_at = self._longest_gap_s = 0.0
         """When the latest read that found no write began, and how soon the next one must end."""
@@ -330,10 +330,10 @@ class CacheMiss(Generic[T]):
         """Whether this caller has taken the lock."""
         return self._lock is not None
 
-    def watch(self) -> None:
-        """Note the range marker, and read the key now and then in the background, until `close`."""
-        if self.may_store and self._marker is not None:
-            self.may_store = False
+    def watch(self, group: bytes) -> None:
+        """Note the range marker of a group, if any, and read the key now and then until `close`."""
+        if self.may_store and group:
+            self.may_store, self._marker = False, range_marker(group)
             with self._optional("read"), self._budget.request() as timeout_s:
                 self._marker_context = (self._get(timeout_s, self._marker)).seen
                 self.may_store = True

@@ -5,7 +5,9 @@ Plain puts would make the conditional ones inexact, so every write here is decid
 are plain gets, which see every such write that has succeeded.
 
 Invariants:
-- No key gets a plain write, except in the subclass of `kvclient._api.local_cache_store`.
+- No key gets a plain write, except in the subclass of `kvclient._api.local_cache_store`. The result
+  of `get_or_set` is a fill (kvproto.formats.fills), which loses to every concurrent write.
+- Every delete leaves a tombstone, also for an absent key, whose value may be being computed.
 - A write takes effect at most once, however often it is retried.
 - A failure is raised, and is never returned as an absent key.
 - A value that the nodes refuse, as they do one that is too large, is left out of the cache together
@@ -23,6 +25,7 @@ from functools import partial
 from itertools import islice
 from typing import TypeVar
 
+from kvclient._api.cache_miss import range_marker
 from kvclient._api.client import Client
 from kvclient._base.forks import ForkAware, notice_fork, survive
 from kvclient._base.randomness import RANDOM
@@ -30,6 +33,7 @@ from kvclient._base.threads import map_concurrently
 from kvclient._calls import conditions, responses, validation
 from kvclient._calls.connection_base import LEAST_S
 from kvclient._calls.first_fills import fill_after, is_stored
+from kvclient._calls.formats import Format
 from kvclient._routing.conditional import ConditionalOperation
 from kvclient._routing.operation import Operation
 from kvclient.errors import (
@@ -54,6 +58,7 @@ T = TypeVar("T")
 log = logging.getLogger("kvclient")
 
 _PAUSE_S = 0.005, 0.25
+_LEASE_S, _WAIT_S = 5, 30
 _CONCURRENT_WRITES = 16
 _KEYS_PER_STEP = 1_000
 """The number of keys that `clear` lists before it deletes them."""
@@ -99,6 +104,27 @@ class CacheClient(Client):
         fill = fill_after(get, value, validation.ttl_milliseconds(ttl), connection)
         connection.finish(fill, max(LEAST_S, deadline - monotonic()), None)
         return connection.result(None, fill, _timestamp_of)
+
+    def delete_absent(self, key: bytes, timeout: float) -> int:
+        """Write a tombstone, or raise ConditionFailed if the key exists."""
+        request = ConditionalRequest(Action.DELETE, Condition.ABSENT, is_raw=True)
+        operation = ConditionalOperation(self._name, self._full_name(key), request)
+        return self._write_conditionally(operation, conditions.version_of, timeout)
+
+    def compute_once(
+        self, key: bytes, compute: Callable[[], T], ttl: float, form: Format[T], prefix: bytes
+    ) -> T:
+        """Run `get_or_set` for a key that has this prefix."""
+        return self._get_or_set(
+            form, key, compute, ttl=ttl, lease=_LEASE_S, wait=_WAIT_S, timeout=None, group=prefix
+        )
+
+    def invalidate_computations(self, prefix: bytes, timeout: float) -> None:
+        """Keep the running calls of `compute_once` with this prefix from storing their results."""
+        marker = range_marker(prefix)
+        delete = validation.delete(self._name, marker.key, None, collection=marker.collection)
+        self._connection.finish(delete, timeout, None)
+        responses.require_answer(delete)
 
     def has_expired(self, found: Latest[bytes]) -> bool:
         """Return whether a value's expiry has passed by the cluster's time."""
@@ -156,6 +182,15 @@ class CacheStore(ForkAware):
                 raise next(iter(failure.errors.values())) from None
 
         return self._retry(read)
+
+    def compute_once(
+        self, key: bytes, compute: Callable[[], T], ttl: float, form: Format[T], prefix: bytes
+    ) -> T:
+        """Return the value of a key that `get` has missed, which only one caller computes.
+
+        The result is not stored if the key is written, or `prefix` is cleared, meanwhile.
+        """
+        return self._current().compute_once(key, compute, ttl, form, prefix)
 
     def set(self, key: bytes, value: bytes, ttl: float, *, required: bool = False) -> bool:
         """Store a value, and return whether the nodes have accepted it."""
@@ -216,7 +251,15 @@ class CacheStore(ForkAware):
 
     def delete(self, key: bytes) -> bool:
         """Delete a key, and return whether it existed."""
-        return self._holds(lambda db, left_s: db.delete_if(key, present=True, timeout=left_s))
+
+        def remove(db: CacheClient, left_s: float) -> int:
+            return db.delete_if(key, present=True, timeout=left_s)
+
+        if self._holds(remove):
+            return True
+        # If both fail, others have stored and deleted the key, so it has a new tombstone as well.
+        is_absent = self._holds(lambda db, left_s: db.delete_absent(key, left_s))
+        return not is_absent and self._holds(remove)
 
     def delete_many(self, keys: Sequence[bytes]) -> None:
         """Delete several keys, each by itself."""
@@ -231,6 +274,7 @@ class CacheStore(ForkAware):
             scan = db.keys(prefix=prefix, cursor=cursor, timeout=left_s)
             return list(islice(iter(scan), _KEYS_PER_STEP)), scan.cursor
 
+        self._retry(lambda db, left_s: db.invalidate_computations(prefix, left_s))
         cursor: str | None = None
         while cursor != "":
             keys, cursor = self._retry(partial(list_from, cursor))

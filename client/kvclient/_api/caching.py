@@ -98,8 +98,12 @@ class Caching(KeyspaceView[Connection]):
         lease: float | timedelta,
         wait: float | timedelta,
         timeout: float | None,
+        group: bytes = b"",
     ) -> T:
-        """Run `get_or_set` for values in a format. The typed views call this too."""
+        """Run `get_or_set` for values in a format. The typed views and Django's cache call this.
+
+        A key outside a collection can name a `group`, whose range marker then invalidates it too.
+        """
         validation.require_callable("compute", compute)
         require_compute(compute)
         ttl_ms = validation.ttl_milliseconds(ttl)
@@ -127,7 +131,7 @@ class Caching(KeyspaceView[Connection]):
                     break
             if found is not None:
                 return found[0]
-            miss.watch()
+            miss.watch(group or self._collection)
             with computing(miss.cache_key):
                 result = result_of(compute)
             return miss.store(result, ttl_ms)

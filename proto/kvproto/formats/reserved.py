@@ -16,8 +16,8 @@ LOCK_WRITE_MARK = b"\0lck"
 Locks that were stored before release 0.5.0 lack it.
 """
 CACHE_LOCK_SUFFIX = b":get_or_set"
-"""Ends the name of the collection that holds a lock of `get_or_set`. The entry's key consists of
-`CACHE_LOCK_DIGITS` hexadecimal digits.
+"""Ends the name of the collection that holds a lock or a shared result of `get_or_set`. The entry's
+key consists of `CACHE_LOCK_DIGITS` hexadecimal digits.
 """
 CACHE_LOCK_DIGITS = 32
 

@@ -15,8 +15,15 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 from kvclient import Bounds, ExpiresAt, InvalidRequest, Unavailable
-from kvclient._api import async_cache_miss, async_caching, async_lease
-from kvclient._api import cache_miss, caching, lease, regional_lock
+from kvclient._api import (
+    async_cache_miss,
+    async_caching,
+    async_lease,
+    cache_miss,
+    caching,
+    lease,
+    regional_lock,
+)
 from kvclient._calls.cleanups import AsyncCleanups, Cleanups
 from kvclient._routing.conditional import ConditionalOperation
 from kvclient._routing.kinds import DELETE, FILL

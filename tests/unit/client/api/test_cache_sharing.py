@@ -237,7 +237,7 @@ class Fetcher:
         return b"v"
 
 
-@pytest.mark.parametrize("compute", [fetch, partial(fetch), lambda: fetch(), Fetcher()])  # noqa: PLW0108
+@pytest.mark.parametrize("compute", [fetch, partial(fetch), lambda: fetch(), Fetcher()])
 def test_the_blocking_client_refuses_an_async_function_and_frees_the_lock(nodes, compute):
     db = blocking_client(nodes)
 
