@@ -48,7 +48,7 @@ def fill(cluster: LocalCluster, keys: int, value_bytes: int, seed: int, *, threa
     partitions.
     """
     birth = load_cluster_key(cluster.directory)
-    topology = initial_topology(cluster.settings, birth.cluster_id)
+    topology = initial_topology(cluster.settings, birth.cluster_id, host_racks=birth.host_racks)
     with ExitStack() as stack:
         engines: dict[frozenset[int], list[Engine]] = {}
         for node in cluster.nodes.values():

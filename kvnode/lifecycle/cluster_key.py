@@ -4,6 +4,10 @@ The key signs the causal contexts (vector clocks) that clients hold. Anyone with
 them, so only the file's owner can read it. Every node needs the same file, next to cluster.toml.
 The list of initial nodes distinguishes a new cluster's nodes from those added to cluster.toml later
 (kvnode.core.ring.bootstrap).
+
+The file also says whether the initial nodes' racks default to their hosts. It is the only state
+that every node has before its first start and after the loss of its disk, so all nodes derive the
+same first placement from cluster.toml, whatever the order in which they start.
 """
 
 from __future__ import annotations
@@ -33,6 +37,8 @@ class ClusterKey:
     key: bytes
     nodes: tuple[str, ...] = ()
     """The ids of the initial nodes. Empty if the file does not list them."""
+    host_racks: bool = False
+    """Whether an initial node without a rack gets one from its host (kvnode.core.ring.racks)."""
 
 
 def create(directory: Path, nodes: Iterable[str] = ()) -> ClusterKey:
@@ -46,12 +52,16 @@ def create(directory: Path, nodes: Iterable[str] = ()) -> ClusterKey:
     if path.exists():
         return load(directory)
     cluster_key = ClusterKey(
-        secrets.token_bytes(_ID_BYTES), secrets.token_bytes(_KEY_BYTES), tuple(nodes)
+        secrets.token_bytes(_ID_BYTES),
+        secrets.token_bytes(_KEY_BYTES),
+        tuple(nodes),
+        host_racks=True,
     )
     fields = {
         "cluster_id": cluster_key.cluster_id.hex(),
         "key": cluster_key.key.hex(),
         "nodes": cluster_key.nodes,
+        "host_racks": cluster_key.host_racks,
     }
     text = json.dumps(fields) + "\n"
     try:
@@ -72,7 +82,10 @@ def load(directory: Path) -> ClusterKey:
         fields = json.loads(path.read_text(encoding="utf-8-sig"))
         nodes = tuple(map(str, fields.get("nodes", ())))  # absent in older files
         cluster_key = ClusterKey(
-            bytes.fromhex(fields["cluster_id"]), bytes.fromhex(fields["key"]), nodes
+            bytes.fromhex(fields["cluster_id"]),
+            bytes.fromhex(fields["key"]),
+            nodes,
+            host_racks=fields.get("host_racks") is True,
         )
     except FileNotFoundError as exc:
         raise ClusterKeyError(

@@ -22,6 +22,7 @@ from pathlib import Path
 from kvnode.core.jobs.eviction.memory import reclaimable_bytes
 from kvnode.core.jobs.rebalance.rebalancer import DiskUsage
 from kvnode.core.node import Node
+from kvnode.core.ring.racks import is_rack
 from kvnode.core.ring.topology import PLANNED_EPOCH
 from kvnode.lifecycle.cluster_key import ClusterKey
 from kvnode.lifecycle.job_failures import inherited_failures
@@ -190,12 +191,14 @@ def _start_node(
         is_restored=is_restored,
         meant=cluster_key.nodes,
         addresses={node.id: node.address for node in config.nodes},
+        open_racks=frozenset(node.id for node in config.nodes if not is_rack(node.rack)),
         config_epoch=config.epoch,
         job_failures=inherited_failures(),
         disk_usage=lambda: DiskUsage(engine.size_bytes(), engine.free_bytes),
         disk_bytes=shutil.disk_usage(folder.path).total,
     )
-    planned = replace(initial_topology(config, cluster_key.cluster_id), epoch=PLANNED_EPOCH)
+    first = initial_topology(config, cluster_key.cluster_id, host_racks=cluster_key.host_racks)
+    planned = replace(first, epoch=PLANNED_EPOCH)
     begun = start_incarnation(engine, folder, start, born=planned)
     if isinstance(engine, MemoryStore):
         replica = begun.node.replica

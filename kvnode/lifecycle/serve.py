@@ -22,7 +22,6 @@ import logging
 import os
 import resource
 import secrets
-import shlex
 import stat
 import sys
 from collections.abc import Callable, Mapping
@@ -46,6 +45,7 @@ from kvnode.runtime.settings.toml import ConfigError, ServeError, address_fault,
 from kvnode.runtime.sockets import wait_for_own_name
 from kvnode.storage.data_directory import DataDirectory, DataDirectoryError
 from kvnode.storage.port import StorageDamaged, StorageError, StorageFenced
+from kvnode.storage.privacy import is_open_to_others
 from kvproto.text.passwords import hide_passwords
 
 log = logging.getLogger(__name__)
@@ -118,10 +118,12 @@ def _run(options: ServeOptions) -> int:
         cluster_name=config.name,
     )
     try:
+        if is_open_to_others(data):  # Only its contents could be closed, so close later ones too.
+            os.umask(os.umask(0o077) | stat.S_IRWXO)
         file = begin_logging(data, bytes_max=config.limits.log_bytes)
         shape_output(options.log)
         SIGNALS.reopen = file.reopenIfNeeded
-        _warn(options, config, listen, data)
+        _warn(options, config, listen)
         wait_for_own_name(listen)
         return _serve(options, config, cluster_key, folder, listen, gate, text)
     finally:
@@ -338,7 +340,7 @@ def _folder_of(options: ServeOptions, config: ClusterConfig) -> Path:
     return options.config.parent / own if own else options.home / options.node
 
 
-def _warn(options: ServeOptions, config: ClusterConfig, listen: str, data: Path) -> None:
+def _warn(options: ServeOptions, config: ClusterConfig, listen: str) -> None:
     for warning in config.warnings:
         log.warning("config %s", warning)
     for peer in {*dict(options.peers)} - {node.id for node in config.nodes}:
@@ -346,13 +348,6 @@ def _warn(options: ServeOptions, config: ClusterConfig, listen: str, data: Path)
     if config.certs is None and not is_loopback(listen.rpartition(":")[0]):
         text = "is open (--insecure): anyone who can reach it may read, write and delete all data"
         log.warning("insecure %s %s", listen, text)
-    # Access for the group can be deliberate: Kubernetes grants it to a pod's `fsGroup`.
-    if data.stat().st_mode & stat.S_IRWXO:
-        log.warning(
-            "data_directory_open note=other users of this machine may be able to read the stored "
-            "values and password hashes: run `chmod o= %s`",
-            shlex.quote(str(data)),
-        )
 
 
 def _sync_journal() -> Path | None:

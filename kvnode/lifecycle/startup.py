@@ -16,7 +16,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from kvnode.core.base.batch import Family, WriteBatch
@@ -40,6 +40,7 @@ from kvnode.core.replica.lost_ranges import LOST, LOST_END, UNREADABLE, decode_s
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.paxos_marks import PaxosMarks, marks_key
 from kvnode.core.replica.record_count import RECORDS
+from kvnode.core.ring.racks import is_renaming, racks_after_moves
 from kvnode.core.ring.topology import FIRST_EPOCH, Member, NodeId, Topology
 from kvnode.core.settings import Limits
 from kvnode.core.tasks.failures import JobFailures
@@ -80,6 +81,8 @@ class StartOptions:
     """The initial nodes listed in cluster.key (kvnode.core.ring.bootstrap)."""
     addresses: Mapping[str, str] = field(default_factory=dict)
     """The address of each node in cluster.toml."""
+    open_racks: frozenset[str] = frozenset()
+    """The nodes to which cluster.toml gives no rack."""
     config_epoch: int = 0
     """The topology epoch that a generated cluster.toml describes; 0 if a person wrote the file."""
     job_failures: JobFailures = field(default_factory=dict)
@@ -123,7 +126,7 @@ def start_incarnation(
             removed.
     """
     stored = _stored_topology(engine)
-    topology = _known_topology(engine, born, start.config_epoch)
+    topology = _known_topology(engine, born, start.config_epoch, start.open_racks)
     node, are_trees_whole = _known_node(engine, topology, start)
     identity = NodeIdentity(
         node,
@@ -323,7 +326,9 @@ def _other_addresses(
     return addresses
 
 
-def _known_topology(engine: Engine, filed: Topology, config_epoch: int = 0) -> Topology:
+def _known_topology(
+    engine: Engine, filed: Topology, config_epoch: int = 0, open_racks: Collection[str] = ()
+) -> Topology:
     """Return the newest topology that this node has used, or the file's if there is none.
 
     Until the first topology change, the file may still change addresses and keyspace settings.
@@ -337,7 +342,7 @@ def _known_topology(engine: Engine, filed: Topology, config_epoch: int = 0) -> T
     # Without peers or data, the stored topology was never used, and the file may correct it.
     is_in_use = known_peers(engine) or any(_has(engine, family) for family in _KEPT)
     if known is not None and is_in_use:
-        filed = _as_bootstrapped(known, filed)
+        filed = _as_bootstrapped(known, filed, open_racks)
     if not filed.is_planned:
         batch = WriteBatch()
         batch.put(Family.META, TOPOLOGY, encode_topology(filed).SerializeToString())
@@ -345,7 +350,7 @@ def _known_topology(engine: Engine, filed: Topology, config_epoch: int = 0) -> T
     return filed
 
 
-def _as_bootstrapped(known: Topology, filed: Topology) -> Topology:
+def _as_bootstrapped(known: Topology, filed: Topology, open_racks: Collection[str]) -> Topology:
     """Return the initial topology, updated with the settings that the file may still change.
 
     Nodes that were added to the file are ignored, so that the nodes with the data keep serving.
@@ -362,7 +367,11 @@ def _as_bootstrapped(known: Topology, filed: Topology) -> Topology:
             known.name,
         )
     kept = [member for member in filed.members if member.id not in added]
-    members = tuple(replace(member, number=number) for number, member in enumerate(kept, 1))
+    stored_racks = {each.id: each.rack for each in known.members if each.id in open_racks}
+    members = tuple(
+        replace(member, number=number, rack=stored_racks.get(member.id, member.rack))
+        for number, member in enumerate(kept, 1)
+    )
     before = _placement_settings(known, known.members)
     now = _placement_settings(filed, members)
     for what in now | before:
@@ -380,7 +389,23 @@ def _as_bootstrapped(known: Topology, filed: Topology) -> Topology:
                 f"{keyspace.consistency}, and was {stored.consistency}. Reads could miss earlier "
                 "writes: restore the old value, and use `kvnode keyspace alter --consistency`"
             )
+    members = _with_moved_racks(known.members, members, open_racks)
     return replace(known, name=filed.name, members=members, keyspaces=filed.keyspaces)
+
+
+def _with_moved_racks(
+    stored: Sequence[Member], filed: Sequence[Member], open_racks: Collection[str]
+) -> tuple[Member, ...]:
+    """Return the file's members, with the racks that follow them to other hosts.
+
+    If other nodes would then share a rack, replicas must move. The nodes concerned keep their
+    stored addresses, until they have registered the new ones (kvnode.runtime.peers.relocation).
+    """
+    moved = racks_after_moves(stored, {each.id: each.address for each in filed})
+    racks = {node: rack for node, rack in moved.items() if node in open_racks}
+    if is_renaming(stored, racks):
+        return tuple(replace(each, rack=racks.get(each.id, each.rack)) for each in filed)
+    return tuple(old if old.id in racks else new for old, new in zip(stored, filed, strict=True))
 
 
 def _placement_settings(topology: Topology, members: Iterable[Member]) -> dict[str, object]:

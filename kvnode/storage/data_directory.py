@@ -14,8 +14,8 @@ and RocksDB would delete the newer tables as unused.
 
 Invariants:
 - At most one process uses a directory, and it permanently belongs to one node of one cluster.
-- A new directory is accessible only to its owner, which protects every file in it. The mode of an
-  existing one is never changed.
+- A new directory is accessible only to its owner. An existing one is closed to others whenever it
+  is opened, or else its contents are (kvnode.storage.privacy).
 - An unusable directory is rejected with a one-line message before anything in it is changed.
 - The files above are written atomically, even across a power failure.
 - A mismatch with the seal is reported until `break_seal`. A start itself never causes one.
@@ -34,6 +34,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from kvnode.storage.durable import PRIVATE_FOLDER, make_folder, remove_file, write_file
+from kvnode.storage.privacy import close_to_others
 
 FORMAT_VERSION = 1
 """The data directory's format version, raised whenever an older kvnode could misread the files."""
@@ -89,7 +90,7 @@ class DataDirectory:
 
         Raises:
             DataDirectoryError: The path is in use, not writable or not a directory, or it belongs
-                to another node or has a newer format.
+                to another node, has a newer format or cannot be closed to others.
         """
         wanted = DirectoryIdentity(
             cluster_id=cluster_id, cluster_name=cluster_name, node_id=node_id
@@ -105,7 +106,9 @@ class DataDirectory:
             # Check again under the lock, because two processes may both have found it empty.
             known = _read_identity(path)
             _check_owner(path, known, wanted)
-            return cls(path, known or _create(path, wanted), lock)
+            identity = known or _create(path, wanted)
+            _close(path)
+            return cls(path, identity, lock)
         except OSError as error:
             os.close(lock)
             raise _failure("write to", path, error) from error
@@ -267,6 +270,13 @@ def _ensure_folder(path: Path) -> None:
     if path.exists() and not path.is_dir():
         raise DataDirectoryError(f"data directory {path} is a file, not a directory")
     make_folder(path, mode=PRIVATE_FOLDER)
+
+
+def _close(path: Path) -> None:
+    try:
+        close_to_others(path)
+    except OSError as error:
+        raise _failure("protect", path, error) from error
 
 
 def _read_identity(path: Path) -> DirectoryIdentity | None:

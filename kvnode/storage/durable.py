@@ -66,7 +66,8 @@ def writing(path: AnyPath, *, mode: int = 0o666, exclusive: bool = False) -> Ite
     Args:
         path: The target. Symbolic links are followed, also to a file that does not exist yet.
         mode: The permissions of a new file, before the umask. An existing file keeps its own
-            permissions, and its owner and group where this process may set them.
+            permissions, and its owner and group where this process may set them. If `mode` gives
+            others no access, they lose theirs.
         exclusive: Fail if the target exists, instead of replacing it.
 
     Raises:
@@ -91,7 +92,7 @@ def writing(path: AnyPath, *, mode: int = 0o666, exclusive: bool = False) -> Ite
     try:
         with _naming(named), os.fdopen(descriptor, "wb") as file:
             if existing is not None:
-                _copy_permissions(existing, descriptor)
+                _copy_permissions(existing, descriptor, is_private=not mode & stat.S_IRWXO)
             yield file
             file.flush()
             if not has_name:
@@ -186,14 +187,15 @@ def _descriptor_of(path: Path) -> int | None:
     return int(path.name)
 
 
-def _copy_permissions(status: os.stat_result, descriptor: int) -> None:
+def _copy_permissions(status: os.stat_result, descriptor: int, *, is_private: bool) -> None:
     # Ignore failures: only root may change a file's owner, and some file systems have neither
     # owners nor modes.
     for owner, group in ((-1, status.st_gid), (status.st_uid, -1)):
         with suppress(OSError):
             os.fchown(descriptor, owner, group)
+    withheld = stat.S_IRWXO if is_private else 0
     with suppress(PermissionError):
-        os.fchmod(descriptor, stat.S_IMODE(status.st_mode))
+        os.fchmod(descriptor, stat.S_IMODE(status.st_mode) & ~withheld)
 
 
 def _link(draft: Path, target: Path) -> None:

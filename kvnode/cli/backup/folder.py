@@ -21,10 +21,9 @@ import hashlib
 import json
 import os
 import re
-import stat
 import zlib
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from datetime import datetime
 from pathlib import Path
@@ -41,6 +40,7 @@ from kvnode.storage.durable import (
     sync_open,
     write_file,
 )
+from kvnode.storage.privacy import close_to_others
 
 FORMAT = 3
 """The format that is written. Formats 1 and 2 are the same, without some keyspace settings."""
@@ -131,8 +131,7 @@ class BackupFolder:
         for folder in (self.path, self._snapshots, self._data):
             make_folder(folder, mode=PRIVATE_FOLDER)
         for folder in (self._snapshots, self._data):  # Version 0.2.0 made them world-readable.
-            with suppress(OSError):  # Some file systems have no modes.
-                folder.chmod(stat.S_IMODE(folder.stat().st_mode) & ~stat.S_IRWXO)
+            close_to_others(folder)
         lock = os.open(self.path / "lock", os.O_WRONLY | os.O_CREAT, PRIVATE_FILE)
         try:
             try:

@@ -107,7 +107,8 @@ def _status(parser: Parser) -> None:
     )  # fmt: skip
     parser.add_argument(
         "--check", action="store_true",
-        help="exit with status 1 unless every partition has its quorums and no data is lost",
+        help="exit with status 1 if a partition lacks a quorum, data is lost, or one machine "
+            "needlessly holds a write quorum",
     )  # fmt: skip
     parser.add_argument(
         "--can-stop", nargs="+", action="extend", metavar="NODE",

@@ -7,6 +7,7 @@ member is listed, however many are down. The fields of the JSON output are a sta
 from __future__ import annotations
 
 import json
+import shlex
 import sys
 from collections import Counter
 from collections.abc import Sequence
@@ -28,12 +29,14 @@ from kvnode.core.ring.layout_report import (
     fatal_failures,
     stuck_in_racks,
 )
+from kvnode.core.ring.shared_hosts import shared_hosts
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import DEFAULT_REGION
 from kvnode.reports import ailments, reachability, region_links
 from kvnode.runtime.topology_codec import decode_topology
 from kvproto import kv_pb2
 from kvproto.text.formatting import FEW, elapsed, listed
+from kvproto.text.url import ClusterURL
 
 STARTING_S = 10.0
 """A node that does not respond is shown as "starting" until its process is this many seconds old,
@@ -171,8 +174,32 @@ def status(arguments: Arguments) -> int:
         stopping = [*dict.fromkeys(arguments.can_stop or ())]
         if arguments.check and (losses := ailments.losses_in(statuses)):
             raise CommandError(f"the cluster may lack {ailments.lost_keys(losses)}")
-        print(require_quorums(decode_topology(known), statuses, stopping), file=sys.stderr)
+        topology = decode_topology(known)
+        verdict = require_quorums(topology, statuses, stopping)
+        if arguments.check:
+            _require_spread(topology, arguments)
+        print(verdict, file=sys.stderr)
     return 0
+
+
+def _require_spread(topology: Topology, arguments: Arguments) -> None:
+    """Raise CommandError, with the commands to run, if one machine needlessly holds a quorum."""
+    if shared := shared_hosts(topology):
+        commands = ", and then ".join(f"`{_command(each, arguments)}`" for each in shared.commands)
+        raise CommandError(
+            f"{shared.what}, so its failure can lose acknowledged writes. To spread the replicas "
+            f"while the cluster serves, run {commands}"
+        )
+
+
+def _command(words: str, arguments: Arguments) -> str:
+    """Return the command line that runs `words` on the same cluster, as the same user."""
+    line = command_line(words, arguments.data)
+    if arguments.seeds and not vars(arguments).get("is_from_variable"):
+        line = f"kvnode {words} --seeds {shlex.quote(','.join(arguments.seeds))}"
+    url = arguments.url or ClusterURL(())
+    given = {"--certs": arguments.certs or url.tls, "--user": arguments.user or url.user}
+    return " ".join([line, *(shlex.join([flag, str(x)]) for flag, x in given.items() if x)])
 
 
 def _injected_faults(arguments: Arguments, known: kv_pb2.Topology | None) -> list[InjectedFault]:
@@ -294,6 +321,8 @@ def placement_notes(known: kv_pb2.Topology | None, nodes: Sequence[Node]) -> lis
     except (ValueError, AssertionError):  # No node has responded, or none has bootstrapped.
         return []
     lines = [f"{crowded}. {RACK_ADVICE}"] if (crowded := stuck_in_racks(topology)) else []
+    if shared := shared_hosts(topology):
+        lines.append(f"{shared.what}. `kvnode status --check` prints the commands that correct it.")
     lines += [
         f"expelled ({member.id}): it runs in memory and was away for too long, so the others no "
         "longer wait for it; when it returns, it discards its data and refills by itself"

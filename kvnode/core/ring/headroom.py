@@ -31,6 +31,7 @@ from kvnode.core.ring.layout_report import (
 )
 from kvnode.core.ring.member_status import Unproven
 from kvnode.core.ring.quorums import Scope, quorums
+from kvnode.core.ring.shared_hosts import SharedHosts, shared_hosts
 from kvnode.core.ring.topology import Consistency, Keyspace, Member, Topology
 from kvnode.core.ring.types import VACANT, PreferenceList
 from kvnode.core.ring.vacancies import under_replicated
@@ -114,7 +115,7 @@ class ReplicaOverlap:
             if member.number in loads:
                 racks.setdefault(location(self.topology, member), []).append(member.number)
         impacts = [self._impact((worst,), "", loads)]
-        if len(racks) > 1:
+        if 1 < len(racks) < len(loads):  # A rack for each node would only repeat the nodes.
             impacts += [self._impact(tuple(nodes), rack, loads) for rack, nodes in racks.items()]
         return impacts
 
@@ -233,6 +234,11 @@ class ReplicaOverlap:
     def crowded_racks(self) -> str:
         """A description of the partitions that stay in too few racks, or ""."""
         return stuck_in_racks(self.topology)
+
+    @cached_property
+    def shared_hosts(self) -> SharedHosts | None:
+        """The correction for partitions that needlessly depend on one machine, if any do."""
+        return shared_hosts(self.topology)
 
     @cached_property
     def fatal(self) -> FatalFailures:

@@ -22,6 +22,7 @@ from kvnode.core.constants import NODES_MAX
 from kvnode.core.ring.assignment.placement import Splitting
 from kvnode.core.ring.errors import InvalidChange, UnknownName
 from kvnode.core.ring.member_status import Unproven
+from kvnode.core.ring.racks import is_renaming, rack_of_added, rack_of_successor
 from kvnode.core.ring.region_layout import placed_regions
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import Member, MemberState, NodeId, RegionState
@@ -34,6 +35,7 @@ class AddNode(NamedTuple):
     node: str
     address: str
     rack: str = ""
+    """The node's rack. kvnode.core.ring.racks chooses one if this leaves it open."""
     weight: float = 1.0
     voter: int = 0
     """The id of the node's data directory (its store id); see `Member.voter`."""
@@ -62,8 +64,9 @@ class ReplaceNode(NamedTuple):
     by: str
     address: str
     rack: str | None = None
-    """The new node's rack, or None to keep the old node's. The same applies to `weight`."""
+    """The new node's rack. None keeps the old node's, unless that is named after its host."""
     weight: float | None = None
+    """The new node's weight, or None to keep the old node's."""
     voter: int = 0
     lost: bool = False
     accepts_loss: bool = False
@@ -353,7 +356,8 @@ class MembershipEditor:
     def _add(self, change: AddNode) -> None:
         known = self._find(change.node)
         if known is None:
-            self._join(change)
+            rack = rack_of_added(change.address, change.rack, self.members)
+            self._join(change._replace(rack=rack))
             self.needs_reassignment = True
         elif not known.stays:
             raise InvalidChange(f"{known.id} is leaving the cluster: add it again once it has left")
@@ -413,12 +417,13 @@ class MembershipEditor:
                 f"nodes, run `kvnode remove {old.id}`"
             )
             raise InvalidChange(text)
-        rack = old.rack if change.rack is None else change.rack
+        rack = change.rack or rack_of_successor(old, change.address, self.members)
+        keeps_racks = is_renaming(self.members, {old.id: rack})
         weight = old.weight if change.weight is None else change.weight
         self._remove(old, lost=change.lost, accepts_loss=change.accepts_loss)
         new = AddNode(change.by, change.address, rack, weight, change.voter, old.region)
         self.successors[old.number] = self._join(new)
-        self.needs_reassignment |= (rack, weight) != (old.rack, old.weight)
+        self.needs_reassignment |= not keeps_racks or weight != old.weight
 
     def _set(self, change: SetNode) -> None:
         known = self._require_member(change.node)

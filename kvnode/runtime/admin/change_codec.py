@@ -33,6 +33,7 @@ from kvnode.core.ring.membership import (
     SteerTransfers,
     TransferAction,
 )
+from kvnode.core.ring.racks import NO_RACK
 from kvnode.core.ring.topology import Consistency, Durability, Evict, Resolve
 from kvnode.runtime.settings.keys import REGION_NAME, REPLICAS_MAX, TTL_S_MAX
 from kvnode.runtime.topology_codec import decode_rights
@@ -128,7 +129,7 @@ def _of_members(change: kv_pb2.Change) -> Change:
         case "add_node":
             new = change.add_node
             share = new.weight if change.weighs else new.weight or 1.0
-            return AddNode(new.id, new.address, new.rack or "default", share, region=new.region)
+            return AddNode(new.id, new.address, new.rack or NO_RACK, share, region=new.region)
         case "remove_node":
             gone = change.remove_node
             return RemoveNode(gone.node, gone.lost, gone.accept_loss)

@@ -9,6 +9,7 @@ accepts only GET and HEAD.
 from __future__ import annotations
 
 import asyncio
+import re
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -78,6 +79,16 @@ _BROWSER_OFF = (
     "the key browser is off: without TLS, the node must listen on loopback and be opened as "
     "localhost or by a loopback address; run `kvnode certs` to enable TLS"
 )
+_PROXIED = (
+    "the key browser is off for a request that came through a proxy (it has the header {}): "
+    "without TLS, anyone who reaches the proxy could read all data; open it as localhost on the "
+    "node's machine or through an SSH tunnel, or run `kvnode certs` to enable TLS"
+)
+_FORWARDING = re.compile(
+    r"via|cdn-loop|.*forwarded.*|.*(real|client|connecting)-?ip(v6)?|.*(remote|external)-(addr|ip).*"
+    r"|x-(original|envoy|amzn|azure|arr|proxy)-.*|x-(varnish|scheme|host)|cf-.*|tailscale-.*"
+)
+"""The lower-case names of the headers that proxies, load balancers and tunnels add."""
 _BUSY = "the node is too busy to respond\n"
 
 Metrics = Callable[[], Iterable[tuple[str, str, str, float]]]
@@ -101,9 +112,9 @@ class HttpServer(Collector):
         self.metrics: Metrics = tuple
         """Yields the node's metrics. It yields nothing until the node has started."""
         self.readiness = readiness
-        self.cluster_json: Callable[[int], Awaitable[bytes]] | None = None
+        self.cluster_json: Callable[[int, bool], Awaitable[bytes]] | None = None
         """Returns the cluster overview as JSON for the web UI, given the topology epoch that the UI
-        has.
+        has, and whether it may name the busiest keys.
 
         The token ring is omitted if that epoch is still current.
         """
@@ -189,12 +200,16 @@ class HttpServer(Collector):
             return _text(HTTPStatus.FORBIDDEN, f"{_ELSEWHERE}\n")
         if self.cluster_json is None:
             return _text(_UNAVAILABLE, f"{self.readiness.why_not}\n")
+        shows_keys = self.gate is not None or not _forwarding_header(request)
         try:
-            return _content("application/json", await self.cluster_json(_known_epoch(request)))
+            body = await self.cluster_json(_known_epoch(request), shows_keys)
         except TimeoutError:
             return _text(_UNAVAILABLE, _BUSY)
+        return _content("application/json", body)
 
     async def _keys(self, request: Request) -> Response:
+        if self.gate is None and (header := _forwarding_header(request)):
+            return _text(HTTPStatus.FORBIDDEN, f"{_PROXIED.format(header)}\n")
         if self.gate is None and not _is_local(request):
             return _text(HTTPStatus.FORBIDDEN, f"{_BROWSER_OFF}\n")
         if self.keys_json is None:
@@ -248,6 +263,12 @@ def _is_dns_rebinding(request: Request) -> bool:
 def _is_local(request: Request) -> bool:
     """Return whether the port is bound to loopback, and the Host header names loopback too."""
     return is_loopback(request.local_host) and _names_loopback(request.headers.get("host", ""))
+
+
+def _forwarding_header(request: Request) -> str:
+    """Return the name of a header that shows that a proxy has forwarded the request, or ""."""
+    names = (name.replace("_", "-") for name in request.headers)
+    return next(filter(_FORWARDING.fullmatch, names), "")
 
 
 def _names_loopback(host: str) -> bool:

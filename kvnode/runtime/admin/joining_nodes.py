@@ -13,6 +13,7 @@ from google.protobuf.message import DecodeError
 
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.membership import AddNode, ReplaceNode, address_reuse_advice
+from kvnode.core.ring.racks import rack_of_added, rack_of_successor
 from kvnode.core.ring.region_layout import placed_regions
 from kvnode.core.ring.topology import Topology
 from kvproto import kv_pb2
@@ -99,9 +100,11 @@ def _check_place(
     """
     if isinstance(change, AddNode):
         first, *others = topology.regions or placed_regions(topology)
-        region, rack = change.region or ("" if others else first.name), change.rack
+        region = change.region or ("" if others else first.name)
+        rack = rack_of_added(change.address, change.rack, topology.members)
     elif old := topology.member(change.node):
-        region, rack = old.region, change.rack or old.rack
+        region = old.region
+        rack = change.rack or rack_of_successor(old, change.address, topology.members)
     else:
         return ()  # The change itself is invalid.
     if own.region and region and own.region != region:

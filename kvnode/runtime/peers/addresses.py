@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from kvnode.core.ring.racks import racks_after_moves
 from kvnode.core.ring.topology import FIRST_EPOCH, Topology
 from kvnode.runtime.settings.toml import address_fault
 from kvproto import peer_pb2
@@ -58,6 +59,19 @@ class AddressBook:
         """Return the addresses to try for a peer, given its address in the topology."""
         latest = self._latest.get(node, listed)
         return [listed] if latest == listed else [listed, latest]
+
+    def new_racks(self, topology: Topology) -> dict[str, str]:
+        """Return the racks that change with `moves`.
+
+        The nodes that are about to make the same move between two hosts change their rack too, so
+        that no replicas move when a whole machine gets a new address.
+        """
+        racks, moves = racks_after_moves(topology.members, self._latest), self.moves(topology)
+        steps = {
+            each.id: (each.rack, racks[each.id]) for each in topology.members if each.id in racks
+        }
+        due = {step for node, step in steps.items() if node in moves}
+        return {node: racks[node] for node, step in steps.items() if step in due}
 
     def moves(self, topology: Topology) -> dict[str, str]:
         """Return the new address of this node, and of each member that has to make way for it.

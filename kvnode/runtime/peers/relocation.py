@@ -7,6 +7,7 @@ Invariants:
 - A node proposes an address only after it has reached itself there.
 - Only an edit moves a node. An unchanged file never undoes `kvnode set --address`. If the store
   cannot show whether the file was edited, the node moves only if its listed address fails.
+- A rack that is named after its node's host follows the node (kvnode.core.ring.racks).
 - A copy of a running node moves nothing, because the voters reject its connections.
 """
 
@@ -99,10 +100,12 @@ class Relocator:
             self._retry("this node cannot reach itself at that address")
             return
         topology = self._local.topology
-        moves = sorted(self._book.moves(topology).items())
+        moves, racks = self._book.moves(topology), self._book.new_racks(topology)
+        changes = tuple(
+            SetNode(node, moves.get(node), racks.get(node)) for node in sorted(moves | racks)
+        )
         # Nodes that trade addresses derive the same id, so that their change is made once.
-        change_id = blake2b(repr((topology.epoch, moves)).encode(), digest_size=16).digest()
-        changes = tuple(SetNode(node, address) for node, address in moves)
+        change_id = blake2b(repr((topology.epoch, changes)).encode(), digest_size=16).digest()
         ends_at = Instant(self._pump.clock.now_us() + _AGREEMENT_US)
         self._local.node.propose(Proposal(change_id, changes, ends_at, self._on_outcome))
         self._pump.wake()

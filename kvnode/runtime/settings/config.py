@@ -28,6 +28,7 @@ from kvnode.core.ring.keyspaces.notification_flags import (
     normalized_flags,
 )
 from kvnode.core.ring.keyspaces.region_settings import fixed_numbers, keyspace_fault, numbers_fault
+from kvnode.core.ring.racks import NO_RACK, with_default_racks
 from kvnode.core.ring.topology import (
     DEFAULT_REGION,
     Consistency,
@@ -94,7 +95,7 @@ class NodeConfig:
     id: str
     address: str
     region: str = DEFAULT_REGION
-    rack: str = "default"
+    rack: str = NO_RACK
     weight: float = 1.0
     data: str | None = None
     """The data directory, relative to the cluster directory. None means the node's id."""
@@ -193,7 +194,7 @@ def own_place(config: ClusterConfig, node_id: str) -> tuple[str, str]:
     """Return the region and the rack that the file gives a node, each "" if it leaves it open."""
     (node,) = [each for each in config.nodes if each.id == node_id]
     region = node.region if config.regions and node.region != ANY_REGION else ""
-    return region, "" if node.rack == "default" else node.rack
+    return region, "" if node.rack == NO_RACK else node.rack
 
 
 def _members(nodes: Sequence[NodeConfig]) -> list[Member]:
@@ -210,8 +211,13 @@ def _members(nodes: Sequence[NodeConfig]) -> list[Member]:
     ]
 
 
-def initial_topology(config: ClusterConfig, cluster_id: bytes) -> Topology:
-    """Return the initial topology. Nodes are numbered from 1 in file order."""
+def initial_topology(
+    config: ClusterConfig, cluster_id: bytes, *, host_racks: bool = False
+) -> Topology:
+    """Return the initial topology. Nodes are numbered from 1 in file order.
+
+    `cluster_id` and `host_racks` are from cluster.key.
+    """
     first = config.regions[0].name if config.regions else DEFAULT_REGION
     nodes = [
         dataclasses.replace(node, region=first) if node.region == ANY_REGION else node
@@ -221,7 +227,7 @@ def initial_topology(config: ClusterConfig, cluster_id: bytes) -> Topology:
         cluster_id=cluster_id,
         name=config.name,
         partitions=config.partitions,
-        members=_members(nodes),
+        members=with_default_racks(_members(nodes)) if host_racks else _members(nodes),
         regions=config.regions,
         keyspaces=config.keyspaces,
     )

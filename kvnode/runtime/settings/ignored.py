@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import NamedTuple
 
+from kvnode.core.ring.racks import is_rack
 from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.ring.types import KEYSPACE_SETTINGS
 from kvnode.runtime.settings.config import ClusterConfig, NodeConfig, settings_now
@@ -42,7 +43,7 @@ class IgnoredSetting(NamedTuple):
 def ignored_settings(file: ClusterConfig, topology: Topology) -> Iterator[IgnoredSetting]:
     """Yield the settings of a file that differ from the topology.
 
-    A file need not list the nodes, regions and keyspaces that were added later.
+    A file need not list the nodes, regions and keyspaces that were added later, nor any rack.
     """
     now = settings_now(topology)
     for key in ("name", "partitions"):
@@ -61,7 +62,7 @@ def ignored_settings(file: ClusterConfig, topology: Topology) -> Iterator[Ignore
                 f"{differs.difference} (this corrects itself if {node.id} is moving there)",
                 shlex.join(["set", node.id, "--address", node.address]),
             )
-        for key in ("rack", "weight"):
+        for key in ("rack", "weight") if is_rack(node.rack) else ("weight",):
             if (wanted := getattr(node, key)) != (actual := getattr(member, key)):
                 command = shlex.join(["set", node.id, f"--{key}", str(wanted)])
                 yield _differs(f"{key} of node {node.id}", wanted, actual, command)

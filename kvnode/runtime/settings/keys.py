@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from kvnode.core.constants import KEYSPACE_NAME_BYTES_MAX
 from kvnode.core.ring.keyspaces.notification_flags import EXPIRIES_FEED_S, FLAGS
+from kvnode.core.ring.racks import NO_RACK
 from kvnode.core.ring.topology import DEFAULT_REGION, Consistency, Durability, Evict, Resolve
 from kvnode.core.settings import Limits
 from kvnode.runtime.settings import toml
@@ -83,9 +84,10 @@ NODE: Final = (
     Setting(
         key="rack",
         kind=KEYSPACE_NAME,
-        default="default",
+        default=NO_RACK,
         doc="The node's failure domain. The replicas of a key are spread over as many racks "
-        "as possible.",
+        f'as possible. "{NO_RACK}" leaves it open: in a cluster that is created on several hosts, '
+        "the rack is then the host in `address`, or the rack of the other nodes on that host.",
     ),
     Setting(
         key="weight",

@@ -8,7 +8,6 @@ import stat
 import pytest
 
 from kvclient.testing import Cluster
-from tests.support.processes.nodes import until
 
 pytestmark = pytest.mark.slow
 
@@ -34,7 +33,6 @@ def test_a_local_cluster_and_the_copies_of_its_values_are_private(cluster, tmp_p
 
     copies = [tmp_path / name for name in ("export", "save", "backup")]
     assert [each for each in (nodes.local.directory, data, *copies) if mode(each) & 0o077] == []
-    assert "data_directory_open" not in (data / "node.log").read_text()
 
 
 def test_the_data_directories_of_the_test_kit_are_private(tmp_path):
@@ -42,8 +40,8 @@ def test_the_data_directories_of_the_test_kit_are_private(tmp_path):
         assert mode(tmp_path / "n1") == 0o700
 
 
-@pytest.mark.parametrize(("given", "is_open"), [(0o755, True), (0o770, False)])
-def test_an_existing_directory_keeps_its_mode_and_an_open_one_is_reported(cluster, given, is_open):
+@pytest.mark.parametrize(("given", "closed"), [(0o755, 0o750), (0o770, 0o770)])
+def test_an_existing_directory_is_closed_to_others_but_not_to_its_group(cluster, given, closed):
     nodes = cluster(1, start=False)
     data = nodes.node("n1").folder
     data.mkdir()
@@ -51,6 +49,19 @@ def test_an_existing_directory_keeps_its_mode_and_an_open_one_is_reported(cluste
 
     nodes.start()
 
-    until(lambda: " ready " in (data / "node.log").read_text())
-    assert ("data_directory_open" in (data / "node.log").read_text()) is is_open
-    assert mode(data) == given
+    assert mode(data) == closed
+    assert mode(data / "node.log") == 0o644, "the directory's group need not be the file's"
+
+
+def test_a_shared_directory_keeps_its_mode_and_gets_only_closed_files(cluster):
+    nodes = cluster(1, start=False)
+    data = nodes.node("n1").folder
+    data.mkdir()
+    data.chmod(0o1777)
+
+    nodes.start()
+    assert nodes.run("put", "key", "value")[0] == 0
+
+    assert mode(data) == 0o1777
+    assert mode(data / "store") == 0o750
+    assert [each for each in data.rglob("*") if mode(each) & 0o007] == []

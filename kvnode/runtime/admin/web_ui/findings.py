@@ -198,7 +198,7 @@ def _unreachable(cluster: ClusterSnapshot) -> Iterator[Finding]:
 
 
 def _under_replicated(cluster: ClusterSnapshot) -> Iterator[Finding]:
-    """Report the replicas that are missing, and those that share a rack."""
+    """Report the replicas that are missing, and those that share a machine or a rack."""
     topology = cluster.topology
     if lacking := under_replicated(topology):
         what = f"Replicas of {count(len(lacking), 'partition')} are missing"
@@ -213,7 +213,10 @@ def _under_replicated(cluster: ClusterSnapshot) -> Iterator[Finding]:
     ):
         what = f"Too few nodes to hold all replicas of {count(short, 'partition')}"
         yield Finding(Urgency.SOON, what, "Add a node (`kvnode add`).")
-    if crowded := cluster.overlap.crowded_racks:
+    if shared := cluster.overlap.shared_hosts:
+        commands = ", and then ".join(f"`kvnode {each}`" for each in shared.commands)
+        yield Finding(Urgency.SOON, shared.what, f"To spread the replicas, run {commands}.")
+    elif crowded := cluster.overlap.crowded_racks:
         yield Finding(Urgency.SOON, crowded, RACK_ADVICE)
 
 

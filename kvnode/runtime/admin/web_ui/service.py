@@ -76,7 +76,7 @@ class PageService:
             work.certificate_s = int(self._certificates.seconds_left())
         return work
 
-    async def cluster_json(self, known_epoch: int) -> bytes:
+    async def cluster_json(self, known_epoch: int, shows_keys: bool) -> bytes:
         """Return the cluster as JSON. Runs on the HTTP port's loop, not on the node's.
 
         Raises:
@@ -87,6 +87,8 @@ class PageService:
         overview = asyncio.run_coroutine_threadsafe(self._overview.collect(known_epoch), self._loop)
         async with asyncio.timeout(_TIMEOUT_S):
             cluster = await asyncio.wrap_future(overview)
+        if not shows_keys:
+            cluster["keys"] = []
         return json.dumps(cluster, separators=(",", ":")).encode()
 
     async def _get_work(self, _: bytes, __: Any) -> bytes:

@@ -128,7 +128,7 @@ def test_cluster_json_returns_503_while_the_node_is_starting_or_busy(
     site.readiness.begin("it opens its store")
     assert site.page("/cluster.json") == (503, "it opens its store\n")
 
-    async def send_topology(epoch: int) -> bytes:
+    async def send_topology(epoch: int, _shows_keys: bool) -> bytes:
         if epoch == 7:
             raise TimeoutError
         return b"%d" % epoch
@@ -218,7 +218,7 @@ def test_a_scrape_chooses_its_format_and_compression(site: Site) -> None:
 
 
 def test_a_probe_is_answered_while_the_web_ui_waits_for_a_stalled_node(site: Site) -> None:
-    async def never(_epoch: int) -> bytes:
+    async def never(_epoch: int, _shows_keys: bool) -> bytes:
         site.asked.release()
         return await asyncio.Future()
 
@@ -254,3 +254,32 @@ def test_without_tls_the_key_browser_needs_a_loopback_port_and_host_header(site:
     for host in ("kv.example:8001", "localhost.example", "127.0.0.1.example:8001", ""):
         assert status("127.0.0.1", host=host) == 403
     assert status("127.0.0.1") == 403
+
+
+@pytest.mark.parametrize(
+    "header",
+    [
+        "Forwarded", "X-Forwarded-For", "X-Forwarded-Host", "x-forwarded-proto", "X_Forwarded_For",
+        "X-Real-IP", "Via", "True-Client-IP", "CF-Connecting-IP", "X-Cluster-Client-IP",
+        "X-Envoy-External-Address", "X-Original-URI", "X-Amzn-Trace-Id", "CDN-Loop",
+    ],
+)  # fmt: skip
+def test_without_tls_a_request_through_a_proxy_gets_no_keys(site: Site, header: str) -> None:
+    async def send_keys(_caller, _query):
+        return 200, b"secret"
+
+    async def send_overview(_epoch, shows_keys):
+        return b"secret" if shows_keys else b"overview"
+
+    def get(path: str, headers: dict[str, str]) -> tuple[int, bool]:
+        with closing(http.client.HTTPConnection(site.host, site.port, timeout=10)) as web:
+            web.request("GET", path, headers=headers)
+            response = web.getresponse()
+            return response.status, b"secret" in response.read()
+
+    site.server.keys_json, site.server.cluster_json = send_keys, send_overview
+    browser = dict.fromkeys(("Sec-Fetch-Site", "Referer", "Origin", "X-Requested-With"), "a")
+    assert get("/keys.json", browser) == get("/cluster.json", browser) == (200, True)
+    assert get("/keys.json", {header: ""}) == (403, False)
+    for path in ("/cluster.json", "/metrics", "/live"):
+        assert get(path, {header: "192.0.2.1"}) == (200, False)
