@@ -66,7 +66,7 @@ def test_commands_for_issuing_certificates_create_the_stated_files(tmp_path, mon
 
 def test_example_for_larger_machines_puts_every_replica_on_a_different_machine():
     topology = config.initial_topology(
-        config.parse(only_example("operate/capacity.md", "toml")), bytes(16)
+        config.parse(only_example("operate/capacity.md", "toml")), bytes(16), host_racks=True
     )
     for partition in range(topology.partitions):
         machines = {each.address.partition(":")[0] for each in topology.owners(partition, 3)}
