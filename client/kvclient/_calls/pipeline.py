@@ -261,9 +261,9 @@ class Pipeline:
     def _describe(self, attempt: pb.Attempt, began: int) -> None:
         """Fill in the attempt that is about to be sent."""
         attempt.SetInParent()
-        attempt.number = self._attempts
+        attempt.number, attempt.failed_at = self._attempts, self._failed_at
         if self.call_id:
-            attempt.call_id, attempt.began, attempt.failed_at = self.call_id, began, self._failed_at
+            attempt.call_id, attempt.began = self.call_id, began
             attempt.known_digest = self.known_digest
 
     def _drop(self, cluster: ClusterConnection, response: pb.CommandsResponse | KVError) -> None:
@@ -295,7 +295,8 @@ class Pipeline:
         """Return the final results, whose errors describe all attempts."""
         replies = with_node_ids(cluster, tuple(self._tried.values()))
         results = list(self._best)
-        if self._attempts and self.call_id and not self._failed_at:
+        # Among several writes, one that yields could miss what the others write again.
+        if self._attempts and self.can_resume and len(self.written_keys) == 1 and not self._failed_at:
             self._failed_at = cluster.commands.fence(self.request.keyspace, self.written_keys)
             self._began = self._began or self._failed_at
         for place, error in enumerate(results):
@@ -324,7 +325,7 @@ class GroupedWrite:
     current: Pipeline | None = None
     done: int = 0
     total: int = 0
-    """The sum of the replies."""
+    """The sum of the replies. For a push it is the last one, which is the list's length."""
 
     def failure(self, error: KVError, *, is_push: bool) -> KVError:
         """Return the error of the whole write, given that of its current group."""

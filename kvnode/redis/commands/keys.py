@@ -67,7 +67,10 @@ def delete(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     found = yield from find_keys(session, keys)
     # A key that seems absent gets a tombstone too, because its value may still be in a hint.
     writes = [Write(session.keyspace, key, Delete()) for key in keys]
-    if (attempt := session.terms.identified) is not None:
+    if (attempt := session.terms.attempt) is not None and attempt.failed_at:
+        # What was written since the call failed stays.
+        writes = [x._replace(timestamp=attempt.failed_at, began_ms=session.now_ms()) for x in writes]
+    if attempt is not None and attempt.call_id:
         return (yield from _delete_once(session, attempt, writes[0], exists=bool(found)))
     yield from write_all(writes)
     return len(found)
@@ -80,8 +83,6 @@ def _delete_once(session: Session, attempt: Attempt, write: Write, *, exists: bo
         request = header_read(session, write.key, is_use=False)._replace(with_versions=True)
         read = yield from for_writer(session, [write.key], execute(request))
     own = own_write(attempt, read, b"" if exists else None)
-    if attempt.failed_at:  # The members that were written since then stay.
-        write = write._replace(timestamp=attempt.failed_at, began_ms=session.now_ms())
     if not own.is_replaced:
         yield from execute(own.apply_to(write, session.now_ms()))
     return own.digest != 0

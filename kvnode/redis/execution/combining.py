@@ -9,13 +9,14 @@ Invariants:
 - The combined commands have the same caller, and so the same rights, level and region.
 - An invalid command fails alone, and so does one whose caller has given up during a pause.
 - A member that was popped under a call id goes to that call, whose retry would find it.
-- A retry whose earlier attempt has written stands for no other command.
+- A retry runs alone, and only that of the first command can find that it has added the member.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from itertools import accumulate
 from typing import Any, Final, NamedTuple
@@ -47,6 +48,8 @@ def join_similar(
     member: Hashable = None
     if (attempt := session.terms.attempt) is not None and attempt.total is not None:
         return None  # The client has combined its increments itself.
+    if attempt is not None and (attempt.number or attempt.failed_at):
+        return None  # Its reply and its write depend on what has happened since its call began.
     with suppress(CommandError):
         match name, arguments[2:]:
             case "HINCRBY", [field, by] if (amount := integer(by)).bit_length() <= _AMOUNT_BITS:
@@ -58,7 +61,7 @@ def join_similar(
             case "ZADD", [score, element]:
                 real(score)
                 member = element
-            case "SPOP", [] if not session.terms.is_retry:
+            case "SPOP", []:
                 member = session.terms.identified is None
             case _:
                 pass
@@ -76,13 +79,11 @@ def run_combined(
     if len(commands) == 1 or any(each.session.terms.until == ENDED for each in waiting):
         return [(yield from run(commands[0])), *[ALONE] * (len(commands) - 1)]
     arguments, divide = _combine(waiting)
-    last = waiting[-1].attempt
     with session.joined_by([each.attempt for each in waiting]):
-        session.terms = session.terms._replace(attempt=last)  # The write is the last command's.
+        session.terms = session.terms._replace(attempt=_writer(waiting))
         reply = yield from run(arguments)
     is_error = isinstance(reply, CommandError)
-    is_replay = last is not None and last.replaced is not None
-    if is_replay or (isinstance(reply, CommandError) and reply.code == "ERR"):
+    if isinstance(reply, CommandError) and reply.code == "ERR":
         # Nothing was written, and the reason may concern only some of the commands.
         replies: list[Reply | Alone] = [ALONE]
     else:
@@ -90,6 +91,14 @@ def run_combined(
     if replies[0] is ALONE:
         replies[0] = yield from run(commands[0])
     return [*replies, *[ALONE] * (len(commands) - len(replies))]
+
+
+def _writer(waiting: list[Waiting]) -> Attempt | None:
+    """Return the attempt under whose id the combined command writes: the one that takes effect."""
+    name, last = waiting[0].arguments[0].upper(), waiting[-1].attempt
+    if name == b"SADD":
+        return waiting[0].attempt
+    return replace(last, is_preceded=True) if last and name in (b"HSET", b"ZADD") else last
 
 
 def _combine(waiting: list[Waiting]) -> tuple[list[bytes], Callable[[Any], list[Reply | Alone]]]:

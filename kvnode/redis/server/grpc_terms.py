@@ -28,12 +28,12 @@ def _attempt_of(
     given = message.attempt
     if not message.until or given.number >= ATTEMPTS_MAX:
         raise InvalidOperation(f"an attempt needs until, and a number below {ATTEMPTS_MAX}")
-    if not (given.call_id or given.increment_id):
-        return Attempt(allowance, given.number)
-    if len(given.call_id) != CALL_ID_BYTES or not 0 < given.began <= message.until:
-        raise InvalidOperation(f"a call id has {CALL_ID_BYTES} bytes, and needs began before until")
     if given.failed_at > message.until:
         raise InvalidOperation("failed_at must not be after until")
+    if not (given.call_id or given.increment_id):
+        return Attempt(allowance, given.number, failed_at=given.failed_at)
+    if len(given.call_id) != CALL_ID_BYTES or not 0 < given.began <= message.until:
+        raise InvalidOperation(f"a call id has {CALL_ID_BYTES} bytes, and needs began before until")
     if len(given.increment_id) not in (0, WRITE_ID_BYTES):
         raise InvalidOperation(f"increment_id must have {WRITE_ID_BYTES} bytes")
     total = Total(given.increment_id, given.total) if given.increment_id else None

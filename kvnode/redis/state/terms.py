@@ -52,6 +52,8 @@ class Attempt:
     """Set if the call has failed and is being resolved. It then yields to all later writes."""
     known_digest: int = 0
     """Set for a pop by name, to the digest of the value that its client has read."""
+    is_preceded: bool = False
+    """Whether its write also stands for an earlier command's, and so does not add the member."""
     has_expired: bool = False
     """Whether one of its writes was refused as too late."""
     replaced: int | None = None

@@ -117,6 +117,8 @@ def own_write(
         own = OwnWrite(last := max(earlier), True, writes[last])
         attempt.replaced = own.digest
         return own
+    if found is None and attempt.is_preceded:
+        found = b""
     number = (attempt.number + 1).to_bytes(2)
     write_id = attempt.call_id + number + digest_of(found).to_bytes(5) + b"\0"
     if is_late := attempt.yields_to(changed_at):  # It counts as made, and replaced since.

@@ -148,10 +148,12 @@ class CounterWriter(Generic[Rider]):
         return self._send(self.in_flight.added, self.in_flight.riders)
 
     def has_ended_early(self, reason: Reason) -> bool:
-        """Return whether a node has refused the write in flight only because its id was too
-        short-lived for that node's clock. No attempt of the write may have been applied.
+        """Return whether a node has refused the write in flight for a cause that `reissue` removes.
+
+        The id is too short-lived for that node's clock, or the nodes have lost its earlier total.
+        No attempt of the write may have been applied.
         """
-        return reason is Reason.WRITER_EXPIRED and self._life_ms < LIFE_MS
+        return reason is Reason.WRITER_EXPIRED and (self._life_ms < LIFE_MS or self._number > 1)
 
     def may_have_followed(self, write_id: bytes, number: int) -> bool:
         """Return whether this writer may have sent write `number` after the one with `write_id`.

@@ -72,29 +72,35 @@ class AsyncContainer(Generic[K, V]):
         """
         return bool(await self._read("EXISTS", r=r, timeout=timeout))
 
-    async def delete(self, *, timeout: float | None = None) -> None:
+    async def delete(self, *, timeout: float | None = None) -> bool:
         """Delete the key with all its members. This is one write, whatever their number.
 
         Args:
             timeout: Seconds for the whole call, including retries.
 
+        Returns:
+            Whether the key existed.
+
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        await self._write("DEL", convert=nothing, timeout=timeout)
+        return await self._write("DEL", convert=bool, timeout=timeout)
 
-    async def clear(self, *, timeout: float | None = None) -> None:
+    async def clear(self, *, timeout: float | None = None) -> bool:  # type: ignore[override,unused-ignore]
         """Delete the key, as `delete` does. Its TTL ends with it.
 
         Args:
             timeout: Seconds for the whole call, including retries.
 
+        Returns:
+            Whether the key existed.
+
         Raises:
             Uncertain: The key may or may not have been deleted.
             KVError: Any other failure. Nothing was deleted.
         """
-        await self.delete(timeout=timeout)
+        return await self.delete(timeout=timeout)
 
     async def expire(
         self, ttl: float | timedelta | ExpiresAt, *, timeout: float | None = None
@@ -229,14 +235,15 @@ class AsyncContainer(Generic[K, V]):
 
     async def _remove_existing(
         self, command: str, name: Key, expiry: Expiry = _UNCHANGED, timeout: float | None = None
-    ) -> None:
-        """Remove a member, or raise KeyError if it is absent."""
+    ) -> bool:
+        """Remove a member and return True, or raise KeyError if it is absent."""
 
-        def require(count: int) -> None:
+        def require(count: int) -> bool:
             if not count:
                 raise KeyError(name)
+            return True
 
-        await self._write(
+        return await self._write(
             command,
             name_bytes(name),
             convert=require,
@@ -339,7 +346,7 @@ class AsyncContainer(Generic[K, V]):
         expiry: Expiry,
         timeout: float | None,
     ) -> T:
-        """Run a command for each group of members, and convert the sum of the replies."""
+        """Run a command for each group of members, and convert `GroupedWrite.total`."""
         validation.ttl_milliseconds(expiry[0])  # It must be valid even if there are no members.
         pipelines = (self._pipeline((name, *group), expiry=expiry) for group in groups)
         return await self._continue(GroupedWrite(pipelines), convert, timeout)
@@ -351,16 +358,18 @@ class AsyncContainer(Generic[K, V]):
             groups.current, command = pipeline, pipeline.request.commands[0].arguments
             # The timeout is for `GROUP_MEMBERS` members, of which each has up to two arguments.
             shares = math.ceil((len(command) - 2) / (2 * GROUP_MEMBERS))
+            is_push = command[0].endswith(b"PUSH")
             try:
                 reply = await self._complete(
                     pipeline, only_reply, shares * self._timeout_s(timeout)
                 )
             except KVError as error:
-                failure = groups.failure(error, is_push=command[0].endswith(b"PUSH"))
+                failure = groups.failure(error, is_push=is_push)
                 if isinstance(failure, Uncertain) and pipeline.can_resume:
                     failure.resolver = partial(self._continue, groups, convert)
                 raise failure from failure.__cause__
-            groups.current, groups.done, groups.total = None, groups.done + 1, groups.total + reply
+            groups.current, groups.done = None, groups.done + 1
+            groups.total = reply if is_push else groups.total + reply
         return convert(groups.total)
 
     def _timeout_s(self, timeout: float | None) -> float:

@@ -97,7 +97,7 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
         ttl: TTL = None,
         keep_ttl: bool = False,
         timeout: float | None = None,
-    ) -> None:
+    ) -> bool:
         """Write a field.
 
         Args:
@@ -107,14 +107,17 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
+        Returns:
+            Whether the field is new.
+
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        await self._write(
+        return await self._write(
             "HSET",
             *self._encoded((field, value)),
-            convert=nothing,
+            convert=bool,
             expiry=(ttl, keep_ttl),
             timeout=timeout,
         )
@@ -127,7 +130,7 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
         keep_ttl: bool = False,
         timeout: float | None = None,
         **named: V,
-    ) -> None:
+    ) -> int:
         """Write any number of fields. An iterator or over 10,000 fields are written in groups.
 
         Args:
@@ -137,13 +140,16 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
             timeout: Seconds for each group, including retries.
             **named: Further fields. Pass those named like another argument in `items`.
 
+        Returns:
+            How many of the fields are new.
+
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
         given = items.items() if isinstance(items, AsyncMappingAccess) else items
         pairs, expiry = self._update_of(await async_collected(given), named, ttl, keep_ttl, timeout)
-        await self._write_groups("HSET", writes_of(pairs, self._encoded), nothing, expiry, timeout)
+        return await self._write_groups("HSET", writes_of(pairs, self._encoded), int, expiry, timeout)
 
     async def setdefault(
         self,

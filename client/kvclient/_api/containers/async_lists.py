@@ -37,7 +37,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
 
     async def append(
         self, item: V, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
-    ) -> None:
+    ) -> int:
         """Add an item at the right end.
 
         Args:
@@ -46,17 +46,20 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
+        Returns:
+            The length of the list afterwards.
+
         Raises:
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        await self._write(
-            "RPUSH", *self._encoded(item), convert=nothing, expiry=(ttl, keep_ttl), timeout=timeout
+        return await self._write(
+            "RPUSH", *self._encoded(item), convert=int, expiry=(ttl, keep_ttl), timeout=timeout
         )
 
     async def appendleft(
         self, item: V, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
-    ) -> None:
+    ) -> int:
         """Add an item at the left end.
 
         Args:
@@ -65,12 +68,15 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
+        Returns:
+            The length of the list afterwards.
+
         Raises:
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        await self._write(
-            "LPUSH", *self._encoded(item), convert=nothing, expiry=(ttl, keep_ttl), timeout=timeout
+        return await self._write(
+            "LPUSH", *self._encoded(item), convert=int, expiry=(ttl, keep_ttl), timeout=timeout
         )
 
     async def extend(
@@ -80,7 +86,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         ttl: TTL = None,
         keep_ttl: bool = False,
         timeout: float | None = None,
-    ) -> None:
+    ) -> int:
         """Add any number of items at the right end, in groups. This is not atomic.
 
         Args:
@@ -89,14 +95,17 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
+        Returns:
+            The length of the list afterwards, or 0 if there were no items to add.
+
         Raises:
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        await self._write_groups(
+        return await self._write_groups(
             "RPUSH",
             writes_of(await async_collected(items), self._encoded),
-            nothing,
+            int,
             (ttl, keep_ttl),
             timeout,
         )
@@ -108,7 +117,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         ttl: TTL = None,
         keep_ttl: bool = False,
         timeout: float | None = None,
-    ) -> None:
+    ) -> int:
         """Add any number of items at the left end, one after the other, which reverses them.
 
         Args:
@@ -117,14 +126,17 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
+        Returns:
+            The length of the list afterwards, or 0 if there were no items to add.
+
         Raises:
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        await self._write_groups(
+        return await self._write_groups(
             "LPUSH",
             writes_of(await async_collected(items), self._encoded),
-            nothing,
+            int,
             (ttl, keep_ttl),
             timeout,
         )
@@ -284,12 +296,15 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         """
         await self._write("LTRIM", *inclusive(start, stop), convert=nothing, timeout=timeout)
 
-    async def remove(self, item: V, *, timeout: float | None = None) -> None:
+    async def remove(self, item: V, *, timeout: float | None = None) -> bool:
         """Remove the first occurrence of an item.
 
         Args:
             item: The item. A view also finds it if another program has encoded it differently.
             timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            True, because an item that is missing raises ValueError.
 
         Raises:
             ValueError: The list does not have the item.
@@ -298,12 +313,12 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         """
         encoded = self._codec.values.encode(item)
         if await self._write("LREM", 1, encoded, convert=int, timeout=timeout):
-            return
+            return True
         if self._has_other_encodings:
             async for stored in self._stored_items(reverse=False, r=None, timeout=timeout):
                 is_equal = self._codec.values.holds(stored, encoded)
                 if is_equal and await self._write("LREM", 1, stored, convert=bool, timeout=timeout):
-                    return
+                    return True
         raise ValueError("the item is not in the list")
 
     async def index(  # type: ignore[override,unused-ignore]

@@ -25,7 +25,7 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
 
     async def add(  # type: ignore[override,unused-ignore]
         self, member: Key, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
-    ) -> None:
+    ) -> bool:
         """Add a member.
 
         Args:
@@ -34,12 +34,15 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
+        Returns:
+            Whether the member is new. Of concurrent callers that add it, only one gets True.
+
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        await self._write(
-            "SADD", name_bytes(member), convert=nothing, expiry=(ttl, keep_ttl), timeout=timeout
+        return await self._write(
+            "SADD", name_bytes(member), convert=bool, expiry=(ttl, keep_ttl), timeout=timeout
         )
 
     async def update(
@@ -49,7 +52,7 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
         ttl: TTL = None,
         keep_ttl: bool = False,
         timeout: float | None = None,
-    ) -> None:
+    ) -> int:
         """Add any number of members, in groups. This is not atomic.
 
         Args:
@@ -59,17 +62,20 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
+        Returns:
+            How many of them are new.
+
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        await self._write_groups(
-            "SADD", await _groups(members, *more), nothing, (ttl, keep_ttl), timeout
+        return await self._write_groups(
+            "SADD", await _groups(members, *more), int, (ttl, keep_ttl), timeout
         )
 
     async def discard(  # type: ignore[override,unused-ignore]
         self, member: Key, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
-    ) -> None:
+    ) -> bool:
         """Remove a member, whether or not the set has it.
 
         Args:
@@ -78,17 +84,20 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
+        Returns:
+            Whether the set had the member. Of concurrent callers, only one gets True.
+
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        await self._write(
-            "SREM", name_bytes(member), convert=nothing, expiry=(ttl, keep_ttl), timeout=timeout
+        return await self._write(
+            "SREM", name_bytes(member), convert=bool, expiry=(ttl, keep_ttl), timeout=timeout
         )
 
     async def remove(  # type: ignore[override,unused-ignore]
         self, member: Key, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
-    ) -> None:
+    ) -> bool:
         """Remove a member that the set has.
 
         Args:
@@ -97,12 +106,15 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
+        Returns:
+            True. To get False instead of a KeyError, use `discard`.
+
         Raises:
             KeyError: The set does not have the member.
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        await self._remove_existing("SREM", member, (ttl, keep_ttl), timeout)
+        return await self._remove_existing("SREM", member, (ttl, keep_ttl), timeout)
 
     async def difference_update(
         self,
@@ -111,7 +123,7 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
         ttl: TTL = None,
         keep_ttl: bool = False,
         timeout: float | None = None,
-    ) -> None:
+    ) -> int:
         """Remove any number of members, in groups. This is not atomic.
 
         Args:
@@ -121,12 +133,15 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
+        Returns:
+            How many of them the set had.
+
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        await self._write_groups(
-            "SREM", await _groups(members, *more), nothing, (ttl, keep_ttl), timeout
+        return await self._write_groups(
+            "SREM", await _groups(members, *more), int, (ttl, keep_ttl), timeout
         )
 
     async def pop(self, *, timeout: float | None = None) -> K:
@@ -240,7 +255,7 @@ class AsyncRemoteHyperLogLog(AsyncContainer[Any, Any], AsyncEstimateAccess):
 
     async def add(
         self, element: Key, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
-    ) -> None:
+    ) -> bool:
         """Add an element.
 
         Args:
@@ -249,12 +264,15 @@ class AsyncRemoteHyperLogLog(AsyncContainer[Any, Any], AsyncEstimateAccess):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
+        Returns:
+            Whether the estimate may have changed. This does not show whether the element is new.
+
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        await self._write(
-            "PFADD", name_bytes(element), convert=nothing, expiry=(ttl, keep_ttl), timeout=timeout
+        return await self._write(
+            "PFADD", name_bytes(element), convert=bool, expiry=(ttl, keep_ttl), timeout=timeout
         )
 
     async def update(
@@ -264,7 +282,7 @@ class AsyncRemoteHyperLogLog(AsyncContainer[Any, Any], AsyncEstimateAccess):
         ttl: TTL = None,
         keep_ttl: bool = False,
         timeout: float | None = None,
-    ) -> None:
+    ) -> bool:
         """Add any number of elements, in groups. This is not atomic.
 
         Args:
@@ -273,12 +291,15 @@ class AsyncRemoteHyperLogLog(AsyncContainer[Any, Any], AsyncEstimateAccess):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
+        Returns:
+            Whether the estimate may have changed.
+
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        await self._write_groups(
-            "PFADD", await _groups(elements), nothing, (ttl, keep_ttl), timeout
+        return await self._write_groups(
+            "PFADD", await _groups(elements), bool, (ttl, keep_ttl), timeout
         )
 
     async def count(self, *others: Key, r: int | None = None, timeout: float | None = None) -> int:

@@ -77,7 +77,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
         ttl: TTL = None,
         keep_ttl: bool = False,
         timeout: float | None = None,
-    ) -> None:
+    ) -> bool:
         """Add a member, or change its score.
 
         Args:
@@ -87,14 +87,17 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
+        Returns:
+            Whether the member is new.
+
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        await self._write(
+        return await self._write(
             "ZADD",
             *_encoded((member, score)),
-            convert=nothing,
+            convert=bool,
             expiry=(ttl, keep_ttl),
             timeout=timeout,
         )
@@ -107,7 +110,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
         keep_ttl: bool = False,
         timeout: float | None = None,
         **named: float,
-    ) -> None:
+    ) -> int:
         """Add or change any number of members, in groups. This is not atomic.
 
         Args:
@@ -117,13 +120,16 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             timeout: Seconds for each group, including retries.
             **named: Further members. Pass those named like another argument in `scores`.
 
+        Returns:
+            How many of the members are new.
+
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
         given = scores.items() if isinstance(scores, AsyncMappingAccess) else scores
         pairs, expiry = self._update_of(await async_collected(given), named, ttl, keep_ttl, timeout)
-        await self._write_groups("ZADD", writes_of(pairs, _encoded), nothing, expiry, timeout)
+        return await self._write_groups("ZADD", writes_of(pairs, _encoded), int, expiry, timeout)
 
     async def setdefault(
         self,

@@ -144,11 +144,19 @@ def remove_selected(reader: IndexReader, selection: Selection) -> Steps[int]:
     """
     session, name, interval = reader.key.session, reader.key.key, selection.interval
 
+    removed, attempt = 0, session.terms.attempt
+
     def remove_some(reader: IndexReader, rest: Selection) -> Steps[list[Scored]]:
+        nonlocal removed
         limit = MEMBERS_PER_STEP if rest.limit is None else min(rest.limit, MEMBERS_PER_STEP)
         found = yield from reader.select(Selection(rest.interval, rest.offset, limit))
-        names = [member_name(each.member) for each in found]
-        yield from _delete(reader.key, names, [each.entry for each in found])
+        entries = {member_name(each.member): each.entry for each in found}
+        if attempt is not None and attempt.failed_at:
+            for member in (yield from reader.key.get([*entries])):
+                if member is not None and attempt.yields_to(member.timestamp):
+                    del entries[member.name]
+        yield from _delete(reader.key, [*entries], [*entries.values()])
+        removed += len(entries)
         return found
 
     yield from reader.key.renew()
@@ -156,14 +164,14 @@ def remove_selected(reader: IndexReader, selection: Selection) -> Steps[int]:
         if session.terms.is_retry:  # An earlier attempt may have removed the last member.
             yield from reader.key.after_removal()
         return 0
-    removed, last = len(found), found[-1]
+    last = found[-1]
     while len(found) == MEMBERS_PER_STEP and removed != selection.limit:
         with after_write(f"only the first {removed:,} removals are confirmed"):
             reader = IndexReader(session, name, writes=True)
             yield from reader.open()
             limit = selection.limit and selection.limit - removed
             found = yield from remove_some(reader, Selection(interval.after(last), 0, limit))
-        removed, last = removed + len(found), found[-1] if found else last
+        last = found[-1] if found else last
     yield from after_removal(reader.key, removed, last.entry, is_from_top=interval.is_reverse)
     return removed
 
