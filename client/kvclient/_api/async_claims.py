@@ -5,24 +5,31 @@ Invariants:
 - None is returned only after a listing from the collection's first key has found no entry that this
   call has not tried.
 - An entry is decoded before it is deleted, so one that cannot be decoded is not lost.
+- An entry whose caller is cancelled is put back, unless its key has been written since.
 """
 
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
-from typing import Any, TypeAlias, cast
+from typing import Any, TypeAlias
 
 from kvclient._api.async_keys import AsyncKeys
-from kvclient._calls import validation
+from kvclient._base.ttl import ExpiresAt
+from kvclient._calls import conditions, validation
 from kvclient._calls.claim_cursors import WINDOW_BYTES, ClaimCursor, Item
+from kvclient._calls.cleanups import giving_back, has_begun
+from kvclient._calls.scan_position import ScanPosition
+from kvclient._routing.conditional import ConditionalOperation
 from kvclient.errors import ConditionFailed, InvalidRequest, MultipleValues, Uncertain
 from kvclient.results import Claimed
 from kvproto import kv_pb2 as pb
+from kvproto.formats.conditional import Action
 from kvproto.process.real_time import monotonic
 
-Decode: TypeAlias = Callable[[Item], tuple[Any, Any]]
+Decode: TypeAlias = Callable[[tuple[bytes, bytes]], tuple[Any, Any]]
 """Converts an entry's key and value to the form in which the caller receives them."""
 
 
@@ -68,16 +75,21 @@ class AsyncClaims(AsyncKeys):
         request = validation.listing(
             self._name, pb.LIST_ITEMS, None, collection=self._collection, bounds=(start, None)
         )
-        listing = self._items_of(request, count + len(tried), None, timeout)
+
+        async def item_of(entry: pb.ListEntry) -> Item | None:
+            try:
+                value = await self._value_of(entry, request, timeout)
+            except MultipleValues as siblings:
+                # Try the entry anyway, so that the node explains why it cannot be claimed.
+                value = siblings.values[0]
+            return None if value is None else (entry.key, value, entry.expires_ms)
+
+        position = ScanPosition(request, limit=count + len(tried), cursor=None)
+        listing = self._listing(position, timeout, item_of)
         items: list[Item] = []
         size = 0
         while size < WINDOW_BYTES or len(items) == 1:
-            try:
-                item = await anext(listing, None)
-            except MultipleValues as siblings:
-                # Try the entry anyway, so that the node explains why it cannot be claimed.
-                item = cast("bytes", siblings.key), siblings.values[0]
-            if item is None:
+            if (item := await anext(listing, None)) is None:
                 break
             if item not in tried:
                 items.append(item)
@@ -88,27 +100,43 @@ class AsyncClaims(AsyncKeys):
         self, item: Item, decode: Decode, timeout: float | None
     ) -> Claimed[Any, Any] | None:
         """Delete a listed entry and return it, or return None if it is gone."""
-        key, value = item
+        key, value, _ = item
         # A large value is not sent back as the condition. Its version takes its place.
         if len(value) <= self._connection.bounds.bulk_bytes:
-            entry = Claimed(*decode(item))
             try:
-                return await self._remove(
-                    entry, decode, lambda t: self.delete_if(key, equals=value, timeout=t), timeout
-                )
+                return await self._take(item, decode, timeout, equals=value)
             except ConditionFailed as failure:
                 if not failure.version:
                     return None
         latest = await self.get_latest(key, timeout=timeout)
         if latest is None:
             return None
-        entry, version = Claimed(*decode((key, latest.value))), latest.version
+        item = key, latest.value, latest.expires_ms
         try:
-            return await self._remove(
-                entry, decode, lambda t: self.delete_if(key, version=version, timeout=t), timeout
-            )
+            return await self._take(item, decode, timeout, version=latest.version)
         except ConditionFailed:
             return None
+
+    async def _take(
+        self, item: Item, decode: Decode, timeout: float | None, **condition: Any
+    ) -> Claimed[Any, Any]:
+        """Delete an entry on a condition of `delete_if`, and return it."""
+        entry = Claimed(*decode(item[:2]))
+        request = conditions.request_for(Action.DELETE, **condition)
+        operation = ConditionalOperation(self._name, self._full_name(item[0]), request)
+        delete = partial(self._write_conditionally, operation, conditions.version_of)
+        return await self._connection.cleanups.undoing(
+            partial(self._remove, entry, decode, delete, timeout),
+            partial(self._give_back, item, operation),
+        )
+
+    async def _give_back(self, item: Item, delete: ConditionalOperation) -> None:
+        """Complete the delete of a cancelled claim, which may be on its way, and then undo it."""
+        key, value, expires_ms = item
+        with giving_back(self._name, delete.key), suppress(ConditionFailed):
+            if await self._connection.call(partial(has_begun, delete), None, name="claim"):
+                await self._resume(delete, conditions.version_of, None)
+                await self.put_if(key, value, absent=True, ttl=ExpiresAt(expires_ms))
 
     async def _remove(
         self,

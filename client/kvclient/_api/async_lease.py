@@ -21,7 +21,6 @@ Invariants:
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
 import os
@@ -43,6 +42,7 @@ from kvclient._calls import call_hook, conditions, validation
 from kvclient._calls.async_connection import AsyncConnection
 from kvclient._calls.async_emptied_keys import retire_if_empty
 from kvclient._calls.call_hook import CallKind, LeaseCall
+from kvclient._calls.cleanups import INTERRUPTIONS
 from kvclient._calls.lock_state import WAITERS_MAX, LockState
 from kvclient._routing.conditional import ConditionalOperation
 from kvclient._sessions.session import Session
@@ -83,7 +83,6 @@ a round trip changes too fast for anyone to join its queue, so the others need t
 _last_release: ContextVar[tuple[object, float, float]] = ContextVar("release", default=(None, 0, 0))
 """The lock that this thread or task has released last, with the start and the end of that gap."""
 
-_INTERRUPTIONS = asyncio.CancelledError, KeyboardInterrupt, SystemExit
 
 log = logging.getLogger("kvclient")
 
@@ -256,7 +255,7 @@ class AsyncLease:
                 ):
                     raise
                 await self._wait_for_lock()
-        except _INTERRUPTIONS:
+        except INTERRUPTIONS:
             if self._taking is not None or self._waiter:
                 await self._connection.cleanups.run(partial(self._abandon, self._taking))
             raise
@@ -372,7 +371,7 @@ class AsyncLease:
             await self._withdraw()
         except (KVError, RuntimeError) as error:
             self._warn_not_released(str(error))
-        except _INTERRUPTIONS:
+        except INTERRUPTIONS:
             self._warn_not_released("the cleanup was interrupted")
             raise
 
@@ -508,7 +507,7 @@ class AsyncLease:
         except RuntimeError as error:
             message = f"{self._label} was not released, and expires within {self._ttl_s:g} s"
             raise RuntimeError(f"{message}: {error}") from error
-        except _INTERRUPTIONS:
+        except INTERRUPTIONS:
             await self._connection.cleanups.run(self._abandon)
             raise
 

@@ -23,7 +23,6 @@ Invariants:
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
 import os
@@ -43,6 +42,7 @@ from kvclient._base.key_names import Name, describe
 from kvclient._base.randomness import RANDOM
 from kvclient._calls import call_hook, conditions, validation
 from kvclient._calls.call_hook import CallKind, LeaseCall
+from kvclient._calls.cleanups import INTERRUPTIONS
 from kvclient._calls.connection import Connection
 from kvclient._calls.emptied_keys import retire_if_empty
 from kvclient._calls.lock_state import WAITERS_MAX, LockState
@@ -85,7 +85,6 @@ a round trip changes too fast for anyone to join its queue, so the others need t
 _last_release: ContextVar[tuple[object, float, float]] = ContextVar("release", default=(None, 0, 0))
 """The lock that this thread or task has released last, with the start and the end of that gap."""
 
-_INTERRUPTIONS = asyncio.CancelledError, KeyboardInterrupt, SystemExit
 
 log = logging.getLogger("kvclient")
 
@@ -258,7 +257,7 @@ class Lease:
                 ):
                     raise
                 self._wait_for_lock()
-        except _INTERRUPTIONS:
+        except INTERRUPTIONS:
             if self._taking is not None or self._waiter:
                 self._connection.cleanups.run(partial(self._abandon, self._taking))
             raise
@@ -374,7 +373,7 @@ class Lease:
             self._withdraw()
         except (KVError, RuntimeError) as error:
             self._warn_not_released(str(error))
-        except _INTERRUPTIONS:
+        except INTERRUPTIONS:
             self._warn_not_released("the cleanup was interrupted")
             raise
 
@@ -510,7 +509,7 @@ class Lease:
         except RuntimeError as error:
             message = f"{self._label} was not released, and expires within {self._ttl_s:g} s"
             raise RuntimeError(f"{message}: {error}") from error
-        except _INTERRUPTIONS:
+        except INTERRUPTIONS:
             self._connection.cleanups.run(self._abandon)
             raise
 

@@ -33,7 +33,8 @@ _REWIND_S = 1.0
 _REWIND_COST = 0.05
 """The largest share of a worker's time that those returns may take. They read all tombstones."""
 
-Item = tuple[bytes, bytes]
+Item = tuple[bytes, bytes, int]
+"""An entry's key, value and expiry."""
 
 
 class ClaimCursor:

@@ -5,6 +5,7 @@ Invariants:
   (kvproto.policy.command_retries).
 - When it succeeds, each of its attempts has been answered or has ended.
 - A pipeline that cannot be sent again waits for its node until its deadline.
+- A withdrawn pop sends a request only to find out what an earlier attempt has removed.
 - Once a write may have been applied, it never fails with an error whose outcome is `not applied`.
 """
 
@@ -20,6 +21,7 @@ from kvclient import errors
 from kvclient._calls.commands import decoded, unsent_error
 from kvclient._routing.outages import QuorumLost, is_lasting
 from kvclient._routing.retry import WAS_CLOSED
+from kvclient._transport.command_attempts import Answer
 from kvclient._transport.command_streams import CommandStream
 from kvclient._transport.topology_change import format_replies, with_node_ids
 from kvclient.bounds import Bounds
@@ -54,6 +56,8 @@ _NODE_SHARE = 0.9
 """The share of the time left in which the node may begin commands, so that it can still reply."""
 _ALLOWANCE_MAX_S = 3.0
 """The limit up to which a call's failed attempts lengthen the allowance of its next one."""
+_NO_WAIT = b"0.001"
+"""The shortest timeout of a blocking command. Redis takes 0 to mean forever."""
 _SCRIPTS = frozenset(b"EVAL EVAL_RO EVALSHA EVALSHA_RO FCALL FCALL_RO".split())
 
 
@@ -112,6 +116,13 @@ class Pipeline:
         self._best: list[Any] = []
         """The results of the latest attempt that a node has answered, or else of the latest one."""
         self._is_answered = False
+        self.can_withdraw = False
+        """Set for a pop whose cancelled caller is going to call `withdraw`."""
+        self._has_begun = self._is_withdrawn = False
+        self._sent: tuple[CommandStream, Answer] | None = None
+        """The attempt in flight. That of a member's pop outlasts its caller's cancellation."""
+        self._answered_at = 0
+        """A timestamp after the writes of the latest response."""
 
     @property
     def can_resume(self) -> bool:
@@ -123,11 +134,24 @@ class Pipeline:
         """Whether an attempt may have written something."""
         return self._attempts > 0
 
+    def withdraw(self) -> bool:
+        """Make `run` only find out what a cancelled pop has removed, and reply None for nothing.
+
+        Any thread may call this. Return False if the pop has not begun, and so removes nothing.
+        """
+        self._is_withdrawn = True
+        return self._has_begun
+
+    def undo(self, pop: Pipeline) -> None:
+        """Make this write, which gives back a pop's member, yield to all writes since that pop."""
+        self._failed_at = pop._answered_at
+
     def _is_repeatable(self, place: int) -> bool:
         return self._is_idempotent[place] or bool(self.call_id)
 
     async def run(self, cluster: ClusterConnection, timeout_s: float) -> list[Any]:
         """Return the reply or the KVError of each command. After a success, nothing is sent."""
+        self._has_begun = True
         if self._replies is not None:
             return self._replies
         loop, clock = asyncio.get_running_loop(), cluster.engine.clock
@@ -140,7 +164,11 @@ class Pipeline:
         while True:
             may_change, rounds = False, rounds + 1
             for address in cluster.commands.addresses(keyspace, self._key, self._commands):
-                self._after = await outlast(keyspace, self.written_keys, deadline)
+                if self._sent is None:
+                    # The claims of a list's items are given back without a further attempt.
+                    if self._is_withdrawn and (self._is_pop or not self._attempts):
+                        return [None for _ in self.is_read]
+                    self._after = await outlast(keyspace, self.written_keys, deadline)
                 if cluster.is_closed:
                     self._best = [errors.Unavailable(WAS_CLOSED) for _ in self.is_read]
                     return self._results(cluster)
@@ -198,13 +226,17 @@ class Pipeline:
         self, cluster: ClusterConnection, address: str, deadline: float
     ) -> tuple[list[Any], bool]:
         """Return one node's results, and whether they come from the node itself."""
-        stream, loop = cluster.commands.streams.stream_to(address), asyncio.get_running_loop()
+        stream, answer = self._sent or (cluster.commands.streams.stream_to(address), None)
+        self._sent, loop = None, asyncio.get_running_loop()
         began = loop.time()
         try:
-            # A call that cannot be repeated is not entrusted to a node that may have frozen.
-            if not stream.is_usable or (not self.can_resume and stream.link.may_have_frozen(began)):
-                await stream.require_response(deadline, self._least_s)
-            return await self._send(cluster, stream, deadline), True
+            if answer is None:
+                # A call that cannot be repeated is not entrusted to a node that may have frozen.
+                is_unsafe = not self.can_resume and stream.link.may_have_frozen(began)
+                if is_unsafe or not stream.is_usable:
+                    await stream.require_response(deadline, self._least_s)
+                answer = self._send(cluster, stream, deadline)
+            return await self._receive(cluster, stream, answer), True
         except Unanswered as ended:
             if self.request.HasField("attempt"):
                 cluster.commands.abandon(self.request.keyspace, self.written_keys, stream.link.end)
@@ -219,10 +251,10 @@ class Pipeline:
             if self.is_blocking:  # Its wait says nothing about the nodes, or the age of its write.
                 self._least_s, self._began_ms = 0, cluster.engine.clock.wall_ms(loop.time())
 
-    async def _send(
-        self, cluster: ClusterConnection, stream: CommandStream, deadline: float
-    ) -> list[Any]:
+    def _send(self, cluster: ClusterConnection, stream: CommandStream, deadline: float) -> Answer:
         request, now = self.request, asyncio.get_running_loop().time()
+        if self._is_withdrawn and self.is_blocking:
+            request.commands[0].arguments[-1] = _NO_WAIT
         cluster.commands.address_request(request)
         request.timeout_ms = max(1, min(int(1_000 * _NODE_SHARE * (deadline - now)), (1 << 32) - 1))
         request.ClearField("attempt")
@@ -232,15 +264,23 @@ class Pipeline:
             self._began = self._began or latest
             if self.can_resume:
                 self._describe(request.attempt, min(self._began, latest))
-        answer = stream.attempt(
+        return stream.attempt(
             request, deadline, key=self._key, may_give_up=self.can_resume,
             least_s=self._least_s, is_blocking=self.is_blocking, is_pop=self._is_pop,
             may_write=bool(self.written_keys) or self.is_blocking,
         )  # fmt: skip
+
+    async def _receive(
+        self, cluster: ClusterConnection, stream: CommandStream, answer: Answer
+    ) -> list[Any]:
+        request, outlasts_caller = self.request, self.can_withdraw and not self._is_pop
         try:
-            response = await answer
+            response = await (asyncio.shield(answer) if outlasts_caller else answer)
         except asyncio.CancelledError:
-            if not answer.cancelled() and answer.exception() is None:
+            if outlasts_caller:
+                self._sent = stream, answer
+                stream.interrupt(request.id)
+            elif not answer.cancelled() and answer.exception() is None:
                 self._drop(cluster, answer.result())
             raise
         if isinstance(response, KVError):
@@ -249,6 +289,9 @@ class Pipeline:
             cluster.commands.confirm(request.keyspace, response.claims, stream)
             self.call_id = b""  # A retry would pop another item.
         self.replaced_digest = response.replaced_digest
+        if self.can_withdraw:
+            now = asyncio.get_running_loop().time()
+            self._answered_at = response.hlc or cluster.engine.clock.latest(now)
         self.replaced_value = (
             response.replaced_value if response.HasField("replaced_value") else None
         )
@@ -296,7 +339,8 @@ class Pipeline:
         replies = with_node_ids(cluster, tuple(self._tried.values()))
         results = list(self._best)
         # Among several writes, one that yields could miss what the others write again.
-        if self._attempts and self.can_resume and len(self.written_keys) == 1 and not self._failed_at:
+        may_yield = self.can_resume and len(self.written_keys) == 1
+        if self._attempts and may_yield and not self._failed_at:
             self._failed_at = cluster.commands.fence(self.request.keyspace, self.written_keys)
             self._began = self._began or self._failed_at
         for place, error in enumerate(results):

@@ -147,6 +147,13 @@ class IncrementQueue:
         """Take turns with the writers of all queues that have the same scope."""
         self._shared = writers_of(scope, COUNTERS_MAX)
 
+    def forget_totals(self) -> None:
+        """Give up the idle writers, because a node has gone and the cluster may be restarting.
+
+        Nodes in memory lose their counters, to which an old total would add its increments again.
+        """
+        self._shared.clear()
+
     def join(self, increment: Increment, now: float) -> None:
         """Queue a caller's increment. It is sent at once unless its counter has a write in
         flight.

@@ -36,6 +36,11 @@ class SharedWriters:
             if len(self._idle) > self._most:
                 del self._idle[next(iter(self._idle))]
 
+    def clear(self) -> None:
+        """Drop all writers."""
+        with self._lock:
+            self._idle.clear()
+
 
 @lru_cache(maxsize=16)
 def writers_of(_scope: Hashable, most: int) -> SharedWriters:

@@ -28,6 +28,7 @@ COMMAND_ERRORS: dict[pb.ErrorCode.ValueType, type[KVError]] = {
     pb.UNAVAILABLE: errors.Unavailable,
     pb.STALE_EPOCH: errors.Unavailable,
     pb.TIMEOUT: errors.Timeout,
+    pb.UNCERTAIN: errors.Uncertain,
     pb.OVERLOADED: errors.Overloaded,
     pb.STORAGE_FULL: errors.StorageFull,
     pb.CORRUPT_DATA: errors.CorruptData,

@@ -26,6 +26,7 @@ from kvproto.transport.stream import ClientEnd
 from kvproto.transport.tls import TLS
 
 _SILENT = Status(Code.UNAVAILABLE, "the node does not respond")
+_INTERRUPTED = Status(Code.CANCELLED, "the call was cancelled")
 _HEARTBEAT_ID = 0
 
 
@@ -200,6 +201,14 @@ class CommandStream(CallStream[pb.CommandsResponse]):
             self._pops[request.id] = request.keyspace
         self._streams.watch(self, now + link.heartbeat_s)
         return answer
+
+    def interrupt(self, number: int) -> None:
+        """Make a call end soon, but keep waiting for its response unless it has not been sent."""
+        if number in self._unsent:
+            self._fail(number, _INTERRUPTED)
+        elif number in self._waiting and self._calls[number].is_blocking:
+            cancellation = pb.CommandsRequest(id=number, cancel=True).SerializeToString()
+            self._send(-number, cancellation)  # Under its own id, the call would count as unsent.
 
     def poll(self, now: float) -> None:
         """Send a heartbeat if one is due, or give up the calls at a suspected node."""

@@ -88,7 +88,10 @@ class _Call(Generic[T]):
         self.task.add_done_callback(self._on_done)
 
     def cancel(self) -> None:
-        self.task.cancel()
+        if hasattr(self, "task"):
+            self.task.cancel()
+        else:  # The caller was interrupted before it could post `begin`.
+            self._work.close()
 
     def _on_done(self, task: asyncio.Task[T]) -> None:
         # Retrieve the exception, so that asyncio does not log it if the caller has left.
@@ -238,12 +241,12 @@ class LoopThread:
         """
         call = _Call(work)
         try:
-            self.require_other()
-            self.post(call.begin)
-        except RuntimeError:
-            work.close()  # otherwise Python warns that it was never awaited
-            raise
-        try:
+            try:
+                self.require_other()
+                self.post(call.begin)
+            except RuntimeError:
+                work.close()  # otherwise Python warns that it was never awaited
+                raise
             if not call.waiter.wait(timeout_s):
                 self._wait_while_running(call.waiter, timeout_s, may_write=may_write)
         except BaseException:

@@ -160,6 +160,7 @@ class NodeStream:
             self.is_settled.set()
             if self._has_received:
                 wait_s = 0.0
+                self._engine.increments.forget_totals()
             first, most = (
                 self.connection.bounds.reconnect_first_ms,
                 self.connection.bounds.reconnect_most_ms,

@@ -68,8 +68,8 @@ def delete(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     # A key that seems absent gets a tombstone too, because its value may still be in a hint.
     writes = [Write(session.keyspace, key, Delete()) for key in keys]
     if (attempt := session.terms.attempt) is not None and attempt.failed_at:
-        # What was written since the call failed stays.
-        writes = [x._replace(timestamp=attempt.failed_at, began_ms=session.now_ms()) for x in writes]
+        at, now_ms = attempt.failed_at, session.now_ms()  # What was written since then stays.
+        writes = [each._replace(timestamp=at, began_ms=now_ms) for each in writes]
     if attempt is not None and attempt.call_id:
         return (yield from _delete_once(session, attempt, writes[0], exists=bool(found)))
     yield from write_all(writes)

@@ -79,13 +79,21 @@ class Registers:
         else:
             operation.error = Unavailable("no quorum")
 
+    def call(self, work, timeout, **_):
+        try:
+            work(None, timeout).send(None)
+        except StopIteration as done:
+            return done.value
+
     def page(self, request, timeout, ahead=None):
         page = pb.ListResponse()
         for name in sorted(self.keys):
             if name.collection == request.collection and name.key >= request.start:
                 self.scanned += 1
                 if (value := self.keys[name].value) is not None:
-                    page.entries.add(key=name.key, value=value)
+                    page.entries.add(
+                        key=name.key, value=value, expires_ms=self.keys[name].expires_ms
+                    )
                 if len(page.entries) == request.limit:
                     break
         return page
@@ -101,6 +109,9 @@ class AsyncRegisters(Registers):
     async def finish(self, *arguments, **options):
         await asyncio.sleep(0)
         super().finish(*arguments, **options)
+
+    async def call(self, *arguments, **options):
+        return super().call(*arguments, **options)
 
     async def page(self, *arguments):
         await asyncio.sleep(0)

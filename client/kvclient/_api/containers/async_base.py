@@ -4,7 +4,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any, Generic, TypeAlias, TypeVar
@@ -12,7 +13,8 @@ from typing import Any, Generic, TypeAlias, TypeVar
 from kvclient._api.async_commands import AsyncCommands
 from kvclient._base.ttl import TTL, ExpiresAt
 from kvclient._calls import validation
-from kvclient._calls.commands import Argument, nothing, only_reply, request_of, seconds_of_pttl
+from kvclient._calls.cleanups import giving_back
+from kvclient._calls.commands import Argument, only_reply, request_of, seconds_of_pttl
 from kvclient._calls.conditions import wait_seconds
 from kvclient._calls.members import GROUP_MEMBERS, PAGE_MEMBERS, Codec, K, V, name_bytes, pairs_of
 from kvclient._calls.pipeline import GroupedWrite, Pipeline
@@ -30,6 +32,9 @@ from kvproto.process.real_time import monotonic
 T = TypeVar("T")
 Expiry: TypeAlias = tuple[TTL, bool]
 """The arguments `ttl` and `keep_ttl` of a write."""
+
+Restore: TypeAlias = Callable[[Any], tuple[Argument, ...]]
+"""Returns the command, without the key, that adds what a pop has removed unless that exists."""
 
 _UNCHANGED: Expiry = None, False
 _BLOCK_S = 0.001, 60.0
@@ -252,11 +257,38 @@ class AsyncContainer(Generic[K, V]):
             is_exact=True,
         )
 
+    async def _pop(
+        self,
+        pipeline: Pipeline,
+        removed: Callable[[list[Any]], Any],
+        convert: Callable[[Any], T],
+        restore: Restore | None,
+        timeout: float | None,
+    ) -> T:
+        """Run a pop, and give back what it has removed if the caller is cancelled.
+
+        `removed` finds that in the results, or returns None. `convert` and `restore` get it.
+        """
+
+        async def give_back() -> None:
+            if restore is None or not pipeline.withdraw():
+                return
+            with giving_back(self._keyspace.name, self._key), suppress(_Changed):
+                if (found := await self._complete(pipeline, removed, None)) not in (None, []):
+                    write = self._pipeline(restore(found))
+                    write.undo(pipeline)
+                    await self._complete(write, only_reply, None)
+
+        pipeline.can_withdraw = True
+        pop = partial(self._complete, pipeline, lambda each: convert(removed(each)), timeout)
+        return await self._keyspace._connection.cleanups.undoing(pop, give_back)  # noqa: SLF001
+
     async def _pop_member(
         self,
         commands: tuple[str, str],
         member: bytes,
         convert: Callable[[Any], T],
+        restore: Restore,
         timeout: float | None,
         last_read: bytes | float,
         misses: int = 0,
@@ -270,39 +302,42 @@ class AsyncContainer(Generic[K, V]):
         digest = digest_of(last_read if isinstance(last_read, bytes) else score_text(last_read))
         pipeline.known_digest = digest if misses < _MISSES_MAX else 0
 
-        def value(results: list[Any]) -> T:
+        def value(results: list[Any]) -> Any:
             found: bytes | float | None = pipeline.replaced_value
             if isinstance(found, bytes) and not isinstance(last_read, bytes):
                 found = score_in_text(found)
             if not only_reply(results[1:]):
                 if found is not None:
                     raise _Changed(found)
-                return convert(None)
+                return None
             if found is not None or pipeline.replaced_digest == digest:
-                return convert(last_read if found is None else found)
+                return last_read if found is None else found
             if pipeline.replaced_digest or isinstance(results[0], KVError):
                 why = "its reply was lost" if pipeline.replaced_digest else results[0]
                 text = f"the member was removed, but could not be read: {why}"
                 raise unrepeatable(Uncertain(text))
-            return convert(results[0])
+            return results[0]
 
-        async def complete(timeout: float | None) -> T:
+        async def complete(run: Callable[[float | None], Awaitable[T]], timeout: float | None) -> T:
             try:
-                return await self._complete(pipeline, value, timeout)
+                return await run(timeout)
             except _Changed as changed:
                 found = changed.args[0]
             except Uncertain as error:
-                error.resolver = error.resolver and complete
+                error.resolver = error.resolver and partial(complete, error.resolver)
                 raise
-            return await self._pop_member(commands, member, convert, timeout, found, misses + 1)
+            return await self._pop_member(
+                commands, member, convert, restore, timeout, found, misses + 1
+            )
 
-        return await complete(timeout)
+        return await complete(partial(self._pop, pipeline, value, convert, restore), timeout)
 
     async def _pop_waiting(
         self,
         name: str,
         *arguments: Argument,
         convert: Callable[[Any], T],
+        restore: Restore | None,
         wait: float,
         timeout: float | None,
     ) -> T:
@@ -315,13 +350,16 @@ class AsyncContainer(Generic[K, V]):
         ends_at = monotonic() + left_s
         timeout_s = self._timeout_s(timeout)
         if not left_s:
-            return await self._write(name, *arguments, convert=convert, timeout=timeout_s)
+            pipeline = self._pipeline((name, *arguments))
+            return await self._pop(pipeline, only_reply, convert, restore, timeout_s)
         reply = None
         while reply is None and left_s > 0:
             block_s = max(_BLOCK_S[0], min(left_s, _BLOCK_S[1]))
             pipeline = self._pipeline((f"B{name}", *arguments, block_s))
             try:
-                reply = await self._complete(pipeline, only_reply, block_s + timeout_s)
+                reply = await self._pop(
+                    pipeline, only_reply, lambda each: each, restore, block_s + timeout_s
+                )
             except Uncertain as error:
                 if error.resolver is not None:
                     error.resolver = partial(self._complete, pipeline, result)

@@ -11,7 +11,7 @@ from kvclient._api.containers.async_base import AsyncContainer
 from kvclient._api.containers.protocols import MISSING, AsyncMappingAccess
 from kvclient._base.sources import AsyncSource, async_collected
 from kvclient._base.ttl import TTL
-from kvclient._calls.commands import nothing, only_reply
+from kvclient._calls.commands import only_reply
 from kvclient._calls.field_increments import FieldIncrement
 from kvclient._calls.members import (
     D,
@@ -149,7 +149,9 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
         """
         given = items.items() if isinstance(items, AsyncMappingAccess) else items
         pairs, expiry = self._update_of(await async_collected(given), named, ttl, keep_ttl, timeout)
-        return await self._write_groups("HSET", writes_of(pairs, self._encoded), int, expiry, timeout)
+        return await self._write_groups(
+            "HSET", writes_of(pairs, self._encoded), int, expiry, timeout
+        )
 
     async def setdefault(
         self,
@@ -286,7 +288,9 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
         value = result(stored)  # This raises if the value cannot be decoded, and the field stays.
         if stored is None:
             return value
-        return await self._pop_member(("HGET", "HDEL"), name, result, timeout, stored)
+        return await self._pop_member(
+            ("HGET", "HDEL"), name, result, lambda found: ("HSETNX", name, found), timeout, stored
+        )
 
     async def contains(
         self, field: Key, *, r: int | None = None, timeout: float | None = None

@@ -453,14 +453,25 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
 
     async def _take(self, name: str, *arguments: Argument, wait: float, timeout: float | None) -> V:
         """Run a command that removes an item, or its blocking form, and return the item."""
+
+        def push(reply: Any) -> tuple[Argument, ...]:
+            return f"{name[0]}PUSH", _stored_in(reply)
+
+        restore = None if name == "LMOVE" else push  # A moved item stays at its destination.
         return await self._pop_waiting(
-            name, *arguments, convert=self._item, wait=wait, timeout=timeout
+            name, *arguments, convert=self._item, restore=restore, wait=wait, timeout=timeout
         )
 
     def _item(self, reply: Any) -> V:
         if reply is None:
             raise IndexError("pop from an empty list")
-        return self._codec.value(self._key, reply[1] if isinstance(reply, list) else reply)
+        return self._codec.value(self._key, _stored_in(reply))
 
     def _encoded(self, item: V) -> tuple[bytes]:
         return (self._codec.values.encode(item),)
+
+
+def _stored_in(reply: Any) -> bytes:
+    """Return the item in the reply of a pop. That of a blocking one also has the key."""
+    item: bytes = reply[1] if isinstance(reply, list) else reply
+    return item

@@ -10,7 +10,7 @@ from kvclient._api.containers.async_base import AsyncContainer
 from kvclient._api.containers.protocols import AsyncEstimateAccess, AsyncSetAccess
 from kvclient._base.sources import AsyncSource, async_collected
 from kvclient._base.ttl import TTL
-from kvclient._calls.commands import nothing
+from kvclient._calls.commands import nothing, only_reply
 from kvclient._calls.members import K, index_of, joined, name_bytes, writes_of
 from kvclient._calls.validation import Key, key_bytes
 from kvclient.errors import InvalidRequest
@@ -158,11 +158,14 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
             Uncertain: A member may have been removed. `resolve` returns it.
             KVError: Any other failure. Nothing was changed.
         """
-        if (
-            member := await self._write("SPOP", convert=lambda each: each, timeout=timeout)
-        ) is None:
-            raise KeyError("pop from an empty set")
-        return self._codec.name(member)
+
+        def result(member: bytes | None) -> K:
+            if member is None:
+                raise KeyError("pop from an empty set")
+            return self._codec.name(member)
+
+        pipeline = self._pipeline(("SPOP",))
+        return await self._pop(pipeline, only_reply, result, lambda each: ("SADD", each), timeout)
 
     async def sample(
         self, count: int, *, r: int | None = None, timeout: float | None = None

@@ -11,7 +11,7 @@ from kvclient._api.containers.async_base import AsyncContainer
 from kvclient._api.containers.protocols import MISSING, AsyncMappingAccess
 from kvclient._base.sources import AsyncSource, async_collected
 from kvclient._base.ttl import TTL
-from kvclient._calls.commands import nothing
+from kvclient._calls.commands import Argument
 from kvclient._calls.members import (
     D,
     K,
@@ -342,8 +342,9 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
 
         if (score := await self.get(member, timeout=timeout)) is None:
             return result(None)
+        name = name_bytes(member)
         return await self._pop_member(
-            ("ZSCORE", "ZREM"), name_bytes(member), result, timeout, score
+            ("ZSCORE", "ZREM"), name, result, lambda found: _restore([name, found]), timeout, score
         )
 
     async def pop_min(self, *, wait: float = 0, timeout: float | None = None) -> tuple[K, float]:
@@ -361,7 +362,9 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             Uncertain: A member may have been removed. `resolve` returns it.
             KVError: Any other failure. Nothing was changed.
         """
-        return await self._pop_waiting("ZPOPMIN", convert=self._popped, wait=wait, timeout=timeout)
+        return await self._pop_waiting(
+            "ZPOPMIN", convert=self._popped, restore=_restore, wait=wait, timeout=timeout
+        )
 
     async def pop_max(self, *, wait: float = 0, timeout: float | None = None) -> tuple[K, float]:
         """Remove the last member, which no other caller gets. This needs a majority of replicas.
@@ -378,7 +381,9 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             Uncertain: A member may have been removed. `resolve` returns it.
             KVError: Any other failure. Nothing was changed.
         """
-        return await self._pop_waiting("ZPOPMAX", convert=self._popped, wait=wait, timeout=timeout)
+        return await self._pop_waiting(
+            "ZPOPMAX", convert=self._popped, restore=_restore, wait=wait, timeout=timeout
+        )
 
     async def rank(
         self,
@@ -534,6 +539,10 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
 def _encoded(item: tuple[Key, float]) -> tuple[bytes, bytes]:
     member, score = item
     return number_bytes("a score", score), name_bytes(member)
+
+
+def _restore(reply: list[Any]) -> tuple[Argument, ...]:
+    return "ZADD", "NX", *_encoded((reply[-2], float(reply[-1])))
 
 
 def _bounds(low: float, high: float) -> tuple[bytes, bytes]:

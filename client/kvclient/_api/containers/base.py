@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any, Generic, TypeAlias, TypeVar
@@ -13,7 +14,8 @@ from typing import Any, Generic, TypeAlias, TypeVar
 from kvclient._api.commands import Commands
 from kvclient._base.ttl import TTL, ExpiresAt
 from kvclient._calls import validation
-from kvclient._calls.commands import Argument, nothing, only_reply, request_of, seconds_of_pttl
+from kvclient._calls.cleanups import giving_back
+from kvclient._calls.commands import Argument, only_reply, request_of, seconds_of_pttl
 from kvclient._calls.conditions import wait_seconds
 from kvclient._calls.members import GROUP_MEMBERS, PAGE_MEMBERS, Codec, K, V, name_bytes, pairs_of
 from kvclient._calls.pipeline import GroupedWrite, Pipeline
@@ -31,6 +33,9 @@ from kvproto.process.real_time import monotonic
 T = TypeVar("T")
 Expiry: TypeAlias = tuple[TTL, bool]
 """The arguments `ttl` and `keep_ttl` of a write."""
+
+Restore: TypeAlias = Callable[[Any], tuple[Argument, ...]]
+"""Returns the command, without the key, that adds what a pop has removed unless that exists."""
 
 _UNCHANGED: Expiry = None, False
 _BLOCK_S = 0.001, 60.0
@@ -73,29 +78,35 @@ class Container(Generic[K, V]):
         """
         return bool(self._read("EXISTS", r=r, timeout=timeout))
 
-    def delete(self, *, timeout: float | None = None) -> None:
+    def delete(self, *, timeout: float | None = None) -> bool:
         """Delete the key with all its members. This is one write, whatever their number.
 
         Args:
             timeout: Seconds for the whole call, including retries.
 
+        Returns:
+            Whether the key existed.
+
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        self._write("DEL", convert=nothing, timeout=timeout)
+        return self._write("DEL", convert=bool, timeout=timeout)
 
-    def clear(self, *, timeout: float | None = None) -> None:
+    def clear(self, *, timeout: float | None = None) -> bool:  # type: ignore[override,unused-ignore]
         """Delete the key, as `delete` does. Its TTL ends with it.
 
         Args:
             timeout: Seconds for the whole call, including retries.
 
+        Returns:
+            Whether the key existed.
+
         Raises:
             Uncertain: The key may or may not have been deleted.
             KVError: Any other failure. Nothing was deleted.
         """
-        self.delete(timeout=timeout)
+        return self.delete(timeout=timeout)
 
     def expire(self, ttl: float | timedelta | ExpiresAt, *, timeout: float | None = None) -> bool:
         """Set the TTL of the whole key. Writing members changes it only with `ttl`.
@@ -224,14 +235,15 @@ class Container(Generic[K, V]):
 
     def _remove_existing(
         self, command: str, name: Key, expiry: Expiry = _UNCHANGED, timeout: float | None = None
-    ) -> None:
-        """Remove a member, or raise KeyError if it is absent."""
+    ) -> bool:
+        """Remove a member and return True, or raise KeyError if it is absent."""
 
-        def require(count: int) -> None:
+        def require(count: int) -> bool:
             if not count:
                 raise KeyError(name)
+            return True
 
-        self._write(
+        return self._write(
             command,
             name_bytes(name),
             convert=require,
@@ -240,11 +252,38 @@ class Container(Generic[K, V]):
             is_exact=True,
         )
 
+    def _pop(
+        self,
+        pipeline: Pipeline,
+        removed: Callable[[list[Any]], Any],
+        convert: Callable[[Any], T],
+        restore: Restore | None,
+        timeout: float | None,
+    ) -> T:
+        """Run a pop, and give back what it has removed if the caller is cancelled.
+
+        `removed` finds that in the results, or returns None. `convert` and `restore` get it.
+        """
+
+        def give_back() -> None:
+            if restore is None or not pipeline.withdraw():
+                return
+            with giving_back(self._keyspace.name, self._key), suppress(_Changed):
+                if (found := self._complete(pipeline, removed, None)) not in (None, []):
+                    write = self._pipeline(restore(found))
+                    write.undo(pipeline)
+                    self._complete(write, only_reply, None)
+
+        pipeline.can_withdraw = True
+        pop = partial(self._complete, pipeline, lambda each: convert(removed(each)), timeout)
+        return self._keyspace._connection.cleanups.undoing(pop, give_back)  # noqa: SLF001
+
     def _pop_member(
         self,
         commands: tuple[str, str],
         member: bytes,
         convert: Callable[[Any], T],
+        restore: Restore,
         timeout: float | None,
         last_read: bytes | float,
         misses: int = 0,
@@ -258,39 +297,40 @@ class Container(Generic[K, V]):
         digest = digest_of(last_read if isinstance(last_read, bytes) else score_text(last_read))
         pipeline.known_digest = digest if misses < _MISSES_MAX else 0
 
-        def value(results: list[Any]) -> T:
+        def value(results: list[Any]) -> Any:
             found: bytes | float | None = pipeline.replaced_value
             if isinstance(found, bytes) and not isinstance(last_read, bytes):
                 found = score_in_text(found)
             if not only_reply(results[1:]):
                 if found is not None:
                     raise _Changed(found)
-                return convert(None)
+                return None
             if found is not None or pipeline.replaced_digest == digest:
-                return convert(last_read if found is None else found)
+                return last_read if found is None else found
             if pipeline.replaced_digest or isinstance(results[0], KVError):
                 why = "its reply was lost" if pipeline.replaced_digest else results[0]
                 text = f"the member was removed, but could not be read: {why}"
                 raise unrepeatable(Uncertain(text))
-            return convert(results[0])
+            return results[0]
 
-        def complete(timeout: float | None) -> T:
+        def complete(run: Callable[[float | None], T], timeout: float | None) -> T:
             try:
-                return self._complete(pipeline, value, timeout)
+                return run(timeout)
             except _Changed as changed:
                 found = changed.args[0]
             except Uncertain as error:
-                error.resolver = error.resolver and complete
+                error.resolver = error.resolver and partial(complete, error.resolver)
                 raise
-            return self._pop_member(commands, member, convert, timeout, found, misses + 1)
+            return self._pop_member(commands, member, convert, restore, timeout, found, misses + 1)
 
-        return complete(timeout)
+        return complete(partial(self._pop, pipeline, value, convert, restore), timeout)
 
     def _pop_waiting(
         self,
         name: str,
         *arguments: Argument,
         convert: Callable[[Any], T],
+        restore: Restore | None,
         wait: float,
         timeout: float | None,
     ) -> T:
@@ -303,13 +343,16 @@ class Container(Generic[K, V]):
         ends_at = monotonic() + left_s
         timeout_s = self._timeout_s(timeout)
         if not left_s:
-            return self._write(name, *arguments, convert=convert, timeout=timeout_s)
+            pipeline = self._pipeline((name, *arguments))
+            return self._pop(pipeline, only_reply, convert, restore, timeout_s)
         reply = None
         while reply is None and left_s > 0:
             block_s = max(_BLOCK_S[0], min(left_s, _BLOCK_S[1]))
             pipeline = self._pipeline((f"B{name}", *arguments, block_s))
             try:
-                reply = self._complete(pipeline, only_reply, block_s + timeout_s)
+                reply = self._pop(
+                    pipeline, only_reply, lambda each: each, restore, block_s + timeout_s
+                )
             except Uncertain as error:
                 if error.resolver is not None:
                     error.resolver = partial(self._complete, pipeline, result)
@@ -334,7 +377,7 @@ class Container(Generic[K, V]):
         expiry: Expiry,
         timeout: float | None,
     ) -> T:
-        """Run a command for each group of members, and convert the sum of the replies."""
+        """Run a command for each group of members, and convert `GroupedWrite.total`."""
         validation.ttl_milliseconds(expiry[0])  # It must be valid even if there are no members.
         pipelines = (self._pipeline((name, *group), expiry=expiry) for group in groups)
         return self._continue(GroupedWrite(pipelines), convert, timeout)
@@ -346,14 +389,16 @@ class Container(Generic[K, V]):
             groups.current, command = pipeline, pipeline.request.commands[0].arguments
             # The timeout is for `GROUP_MEMBERS` members, of which each has up to two arguments.
             shares = math.ceil((len(command) - 2) / (2 * GROUP_MEMBERS))
+            is_push = command[0].endswith(b"PUSH")
             try:
                 reply = self._complete(pipeline, only_reply, shares * self._timeout_s(timeout))
             except KVError as error:
-                failure = groups.failure(error, is_push=command[0].endswith(b"PUSH"))
+                failure = groups.failure(error, is_push=is_push)
                 if isinstance(failure, Uncertain) and pipeline.can_resume:
                     failure.resolver = partial(self._continue, groups, convert)
                 raise failure from failure.__cause__
-            groups.current, groups.done, groups.total = None, groups.done + 1, groups.total + reply
+            groups.current, groups.done = None, groups.done + 1
+            groups.total = reply if is_push else groups.total + reply
         return convert(groups.total)
 
     def _timeout_s(self, timeout: float | None) -> float:

@@ -12,7 +12,7 @@ from kvclient._api.containers.base import Container
 from kvclient._api.containers.protocols import MISSING, MappingAccess
 from kvclient._base.sources import Source, collected
 from kvclient._base.ttl import TTL
-from kvclient._calls.commands import nothing, only_reply
+from kvclient._calls.commands import only_reply
 from kvclient._calls.field_increments import FieldIncrement
 from kvclient._calls.members import (
     D,
@@ -98,7 +98,7 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
         ttl: TTL = None,
         keep_ttl: bool = False,
         timeout: float | None = None,
-    ) -> None:
+    ) -> bool:
         """Write a field.
 
         Args:
@@ -108,14 +108,17 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
+        Returns:
+            Whether the field is new.
+
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        self._write(
+        return self._write(
             "HSET",
             *self._encoded((field, value)),
-            convert=nothing,
+            convert=bool,
             expiry=(ttl, keep_ttl),
             timeout=timeout,
         )
@@ -128,7 +131,7 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
         keep_ttl: bool = False,
         timeout: float | None = None,
         **named: V,
-    ) -> None:
+    ) -> int:
         """Write any number of fields. An iterator or over 10,000 fields are written in groups.
 
         Args:
@@ -138,13 +141,16 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
             timeout: Seconds for each group, including retries.
             **named: Further fields. Pass those named like another argument in `items`.
 
+        Returns:
+            How many of the fields are new.
+
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
         given = items.items() if isinstance(items, MappingAccess) else items
         pairs, expiry = self._update_of(collected(given), named, ttl, keep_ttl, timeout)
-        self._write_groups("HSET", writes_of(pairs, self._encoded), nothing, expiry, timeout)
+        return self._write_groups("HSET", writes_of(pairs, self._encoded), int, expiry, timeout)
 
     def setdefault(
         self,
@@ -277,7 +283,9 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
         value = result(stored)  # This raises if the value cannot be decoded, and the field stays.
         if stored is None:
             return value
-        return self._pop_member(("HGET", "HDEL"), name, result, timeout, stored)
+        return self._pop_member(
+            ("HGET", "HDEL"), name, result, lambda found: ("HSETNX", name, found), timeout, stored
+        )
 
     def contains(self, field: Key, *, r: int | None = None, timeout: float | None = None) -> bool:
         """Check whether a field exists.

@@ -38,7 +38,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
 
     def append(
         self, item: V, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
-    ) -> None:
+    ) -> int:
         """Add an item at the right end.
 
         Args:
@@ -47,17 +47,20 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
+        Returns:
+            The length of the list afterwards.
+
         Raises:
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        self._write(
-            "RPUSH", *self._encoded(item), convert=nothing, expiry=(ttl, keep_ttl), timeout=timeout
+        return self._write(
+            "RPUSH", *self._encoded(item), convert=int, expiry=(ttl, keep_ttl), timeout=timeout
         )
 
     def appendleft(
         self, item: V, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
-    ) -> None:
+    ) -> int:
         """Add an item at the left end.
 
         Args:
@@ -66,12 +69,15 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
+        Returns:
+            The length of the list afterwards.
+
         Raises:
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        self._write(
-            "LPUSH", *self._encoded(item), convert=nothing, expiry=(ttl, keep_ttl), timeout=timeout
+        return self._write(
+            "LPUSH", *self._encoded(item), convert=int, expiry=(ttl, keep_ttl), timeout=timeout
         )
 
     def extend(
@@ -81,7 +87,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
         ttl: TTL = None,
         keep_ttl: bool = False,
         timeout: float | None = None,
-    ) -> None:
+    ) -> int:
         """Add any number of items at the right end, in groups. This is not atomic.
 
         Args:
@@ -90,14 +96,17 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
+        Returns:
+            The length of the list afterwards, or 0 if there were no items to add.
+
         Raises:
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        self._write_groups(
+        return self._write_groups(
             "RPUSH",
             writes_of(collected(items), self._encoded),
-            nothing,
+            int,
             (ttl, keep_ttl),
             timeout,
         )
@@ -109,7 +118,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
         ttl: TTL = None,
         keep_ttl: bool = False,
         timeout: float | None = None,
-    ) -> None:
+    ) -> int:
         """Add any number of items at the left end, one after the other, which reverses them.
 
         Args:
@@ -118,14 +127,17 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
+        Returns:
+            The length of the list afterwards, or 0 if there were no items to add.
+
         Raises:
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        self._write_groups(
+        return self._write_groups(
             "LPUSH",
             writes_of(collected(items), self._encoded),
-            nothing,
+            int,
             (ttl, keep_ttl),
             timeout,
         )
@@ -285,12 +297,15 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
         """
         self._write("LTRIM", *inclusive(start, stop), convert=nothing, timeout=timeout)
 
-    def remove(self, item: V, *, timeout: float | None = None) -> None:
+    def remove(self, item: V, *, timeout: float | None = None) -> bool:
         """Remove the first occurrence of an item.
 
         Args:
             item: The item. A view also finds it if another program has encoded it differently.
             timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            True, because an item that is missing raises ValueError.
 
         Raises:
             ValueError: The list does not have the item.
@@ -299,12 +314,12 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
         """
         encoded = self._codec.values.encode(item)
         if self._write("LREM", 1, encoded, convert=int, timeout=timeout):
-            return
+            return True
         if self._has_other_encodings:
             for stored in self._stored_items(reverse=False, r=None, timeout=timeout):
                 is_equal = self._codec.values.holds(stored, encoded)
                 if is_equal and self._write("LREM", 1, stored, convert=bool, timeout=timeout):
-                    return
+                    return True
         raise ValueError("the item is not in the list")
 
     def index(  # type: ignore[override,unused-ignore]
@@ -435,12 +450,25 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
 
     def _take(self, name: str, *arguments: Argument, wait: float, timeout: float | None) -> V:
         """Run a command that removes an item, or its blocking form, and return the item."""
-        return self._pop_waiting(name, *arguments, convert=self._item, wait=wait, timeout=timeout)
+
+        def push(reply: Any) -> tuple[Argument, ...]:
+            return f"{name[0]}PUSH", _stored_in(reply)
+
+        restore = None if name == "LMOVE" else push  # A moved item stays at its destination.
+        return self._pop_waiting(
+            name, *arguments, convert=self._item, restore=restore, wait=wait, timeout=timeout
+        )
 
     def _item(self, reply: Any) -> V:
         if reply is None:
             raise IndexError("pop from an empty list")
-        return self._codec.value(self._key, reply[1] if isinstance(reply, list) else reply)
+        return self._codec.value(self._key, _stored_in(reply))
 
     def _encoded(self, item: V) -> tuple[bytes]:
         return (self._codec.values.encode(item),)
+
+
+def _stored_in(reply: Any) -> bytes:
+    """Return the item in the reply of a pop. That of a blocking one also has the key."""
+    item: bytes = reply[1] if isinstance(reply, list) else reply
+    return item

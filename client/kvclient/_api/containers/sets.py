@@ -11,7 +11,7 @@ from kvclient._api.containers.base import Container
 from kvclient._api.containers.protocols import EstimateAccess, SetAccess
 from kvclient._base.sources import Source, collected
 from kvclient._base.ttl import TTL
-from kvclient._calls.commands import nothing
+from kvclient._calls.commands import nothing, only_reply
 from kvclient._calls.members import K, index_of, joined, name_bytes, writes_of
 from kvclient._calls.validation import Key, key_bytes
 from kvclient.errors import InvalidRequest
@@ -26,7 +26,7 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
 
     def add(  # type: ignore[override,unused-ignore]
         self, member: Key, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
-    ) -> None:
+    ) -> bool:
         """Add a member.
 
         Args:
@@ -35,12 +35,15 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
+        Returns:
+            Whether the member is new. Of concurrent callers that add it, only one gets True.
+
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        self._write(
-            "SADD", name_bytes(member), convert=nothing, expiry=(ttl, keep_ttl), timeout=timeout
+        return self._write(
+            "SADD", name_bytes(member), convert=bool, expiry=(ttl, keep_ttl), timeout=timeout
         )
 
     def update(
@@ -50,7 +53,7 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
         ttl: TTL = None,
         keep_ttl: bool = False,
         timeout: float | None = None,
-    ) -> None:
+    ) -> int:
         """Add any number of members, in groups. This is not atomic.
 
         Args:
@@ -60,15 +63,18 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
+        Returns:
+            How many of them are new.
+
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        self._write_groups("SADD", _groups(members, *more), nothing, (ttl, keep_ttl), timeout)
+        return self._write_groups("SADD", _groups(members, *more), int, (ttl, keep_ttl), timeout)
 
     def discard(  # type: ignore[override,unused-ignore]
         self, member: Key, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
-    ) -> None:
+    ) -> bool:
         """Remove a member, whether or not the set has it.
 
         Args:
@@ -77,17 +83,20 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
+        Returns:
+            Whether the set had the member. Of concurrent callers, only one gets True.
+
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        self._write(
-            "SREM", name_bytes(member), convert=nothing, expiry=(ttl, keep_ttl), timeout=timeout
+        return self._write(
+            "SREM", name_bytes(member), convert=bool, expiry=(ttl, keep_ttl), timeout=timeout
         )
 
     def remove(  # type: ignore[override,unused-ignore]
         self, member: Key, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
-    ) -> None:
+    ) -> bool:
         """Remove a member that the set has.
 
         Args:
@@ -96,12 +105,15 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
+        Returns:
+            True. To get False instead of a KeyError, use `discard`.
+
         Raises:
             KeyError: The set does not have the member.
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        self._remove_existing("SREM", member, (ttl, keep_ttl), timeout)
+        return self._remove_existing("SREM", member, (ttl, keep_ttl), timeout)
 
     def difference_update(
         self,
@@ -110,7 +122,7 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
         ttl: TTL = None,
         keep_ttl: bool = False,
         timeout: float | None = None,
-    ) -> None:
+    ) -> int:
         """Remove any number of members, in groups. This is not atomic.
 
         Args:
@@ -120,11 +132,14 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
+        Returns:
+            How many of them the set had.
+
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        self._write_groups("SREM", _groups(members, *more), nothing, (ttl, keep_ttl), timeout)
+        return self._write_groups("SREM", _groups(members, *more), int, (ttl, keep_ttl), timeout)
 
     def pop(self, *, timeout: float | None = None) -> K:
         """Remove a random member, which no other caller gets. This needs a majority of replicas.
@@ -140,9 +155,14 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
             Uncertain: A member may have been removed. `resolve` returns it.
             KVError: Any other failure. Nothing was changed.
         """
-        if (member := self._write("SPOP", convert=lambda each: each, timeout=timeout)) is None:
-            raise KeyError("pop from an empty set")
-        return self._codec.name(member)
+
+        def result(member: bytes | None) -> K:
+            if member is None:
+                raise KeyError("pop from an empty set")
+            return self._codec.name(member)
+
+        pipeline = self._pipeline(("SPOP",))
+        return self._pop(pipeline, only_reply, result, lambda each: ("SADD", each), timeout)
 
     def sample(self, count: int, *, r: int | None = None, timeout: float | None = None) -> list[K]:
         """Read random members.
@@ -227,7 +247,7 @@ class RemoteHyperLogLog(Container[Any, Any], EstimateAccess):
 
     def add(
         self, element: Key, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
-    ) -> None:
+    ) -> bool:
         """Add an element.
 
         Args:
@@ -236,12 +256,15 @@ class RemoteHyperLogLog(Container[Any, Any], EstimateAccess):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
+        Returns:
+            Whether the estimate may have changed. This does not show whether the element is new.
+
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        self._write(
-            "PFADD", name_bytes(element), convert=nothing, expiry=(ttl, keep_ttl), timeout=timeout
+        return self._write(
+            "PFADD", name_bytes(element), convert=bool, expiry=(ttl, keep_ttl), timeout=timeout
         )
 
     def update(
@@ -251,7 +274,7 @@ class RemoteHyperLogLog(Container[Any, Any], EstimateAccess):
         ttl: TTL = None,
         keep_ttl: bool = False,
         timeout: float | None = None,
-    ) -> None:
+    ) -> bool:
         """Add any number of elements, in groups. This is not atomic.
 
         Args:
@@ -260,11 +283,14 @@ class RemoteHyperLogLog(Container[Any, Any], EstimateAccess):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
+        Returns:
+            Whether the estimate may have changed.
+
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        self._write_groups("PFADD", _groups(elements), nothing, (ttl, keep_ttl), timeout)
+        return self._write_groups("PFADD", _groups(elements), bool, (ttl, keep_ttl), timeout)
 
     def count(self, *others: Key, r: int | None = None, timeout: float | None = None) -> int:
         """Estimate the number of distinct elements.

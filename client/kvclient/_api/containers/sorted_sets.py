@@ -12,7 +12,7 @@ from kvclient._api.containers.base import Container
 from kvclient._api.containers.protocols import MISSING, MappingAccess
 from kvclient._base.sources import Source, collected
 from kvclient._base.ttl import TTL
-from kvclient._calls.commands import nothing
+from kvclient._calls.commands import Argument
 from kvclient._calls.members import (
     D,
     K,
@@ -78,7 +78,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
         ttl: TTL = None,
         keep_ttl: bool = False,
         timeout: float | None = None,
-    ) -> None:
+    ) -> bool:
         """Add a member, or change its score.
 
         Args:
@@ -88,14 +88,17 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
+        Returns:
+            Whether the member is new.
+
         Raises:
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        self._write(
+        return self._write(
             "ZADD",
             *_encoded((member, score)),
-            convert=nothing,
+            convert=bool,
             expiry=(ttl, keep_ttl),
             timeout=timeout,
         )
@@ -108,7 +111,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
         keep_ttl: bool = False,
         timeout: float | None = None,
         **named: float,
-    ) -> None:
+    ) -> int:
         """Add or change any number of members, in groups. This is not atomic.
 
         Args:
@@ -118,13 +121,16 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             timeout: Seconds for each group, including retries.
             **named: Further members. Pass those named like another argument in `scores`.
 
+        Returns:
+            How many of the members are new.
+
         Raises:
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
         given = scores.items() if isinstance(scores, MappingAccess) else scores
         pairs, expiry = self._update_of(collected(given), named, ttl, keep_ttl, timeout)
-        self._write_groups("ZADD", writes_of(pairs, _encoded), nothing, expiry, timeout)
+        return self._write_groups("ZADD", writes_of(pairs, _encoded), int, expiry, timeout)
 
     def setdefault(
         self,
@@ -333,7 +339,10 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
 
         if (score := self.get(member, timeout=timeout)) is None:
             return result(None)
-        return self._pop_member(("ZSCORE", "ZREM"), name_bytes(member), result, timeout, score)
+        name = name_bytes(member)
+        return self._pop_member(
+            ("ZSCORE", "ZREM"), name, result, lambda found: _restore([name, found]), timeout, score
+        )
 
     def pop_min(self, *, wait: float = 0, timeout: float | None = None) -> tuple[K, float]:
         """Remove the first member, which no other caller gets. This needs a majority of replicas.
@@ -350,7 +359,9 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             Uncertain: A member may have been removed. `resolve` returns it.
             KVError: Any other failure. Nothing was changed.
         """
-        return self._pop_waiting("ZPOPMIN", convert=self._popped, wait=wait, timeout=timeout)
+        return self._pop_waiting(
+            "ZPOPMIN", convert=self._popped, restore=_restore, wait=wait, timeout=timeout
+        )
 
     def pop_max(self, *, wait: float = 0, timeout: float | None = None) -> tuple[K, float]:
         """Remove the last member, which no other caller gets. This needs a majority of replicas.
@@ -367,7 +378,9 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             Uncertain: A member may have been removed. `resolve` returns it.
             KVError: Any other failure. Nothing was changed.
         """
-        return self._pop_waiting("ZPOPMAX", convert=self._popped, wait=wait, timeout=timeout)
+        return self._pop_waiting(
+            "ZPOPMAX", convert=self._popped, restore=_restore, wait=wait, timeout=timeout
+        )
 
     def rank(
         self,
@@ -521,6 +534,10 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
 def _encoded(item: tuple[Key, float]) -> tuple[bytes, bytes]:
     member, score = item
     return number_bytes("a score", score), name_bytes(member)
+
+
+def _restore(reply: list[Any]) -> tuple[Argument, ...]:
+    return "ZADD", "NX", *_encoded((reply[-2], float(reply[-1])))
 
 
 def _bounds(low: float, high: float) -> tuple[bytes, bytes]:
