@@ -249,6 +249,47 @@ class HashIncrementWithTtl(TypedWrite):
 
 
 @step(per_round=8, is_interleaved=True)
+class HandleWrite(TypedWrite):
+    """Adds or discards a member, or deletes the key, by a handle that returns what has changed."""
+
+    member: int = 0
+    action: str = "add"
+
+    @classmethod
+    def draw(cls, rng, layout):
+        action = rng.choice(("add", "add", "add", "discard", "discard", "delete"))
+        return cls(**_draw_key(rng, layout, KEYS[:3]), member=rng.randrange(5), action=action)
+
+    def run_on(self, world, node):
+        model, key, name = world.model, self.key_bytes, b"m%d" % self.member
+        had, attempts = self.known(world).contents, []
+        kind, adds, value, stored = {
+            "hash": ("hash", "put", [b"1"], b"1"),
+            "set": ("set", "add", [], b""),
+            "zset": ("sorted_set", "put", [1], b"1"),
+        }[self.type]
+        method, arguments, changes, reply = {
+            "add": (adds, [name, *value], {name: stored}, name not in (had or {})),
+            "discard": ("discard", [name], {name: None}, name in (had or {})),
+            "delete": ("delete", [], dict.fromkeys(had or {}), bool(had)),
+        }[self.action]
+
+        def write(keyspace, timeout):
+            return getattr(getattr(keyspace, kind)(key), method)(*arguments, timeout=timeout)
+
+        def rule(answer, attempt):
+            attempts.append(attempt)
+            is_exact = attempt.is_acknowledged and model.is_typed_write_exact(self.keyspace)
+            if is_exact and len(attempts) == 1 and had is not None and answer != reply:
+                raise Failure("wrong reply", f"{method} of {key!r} returned {answer!r}")
+            after = after_write(self.known(world), changes, time.time(), is_exact=is_exact)
+            model.typed[self.keyspace][key] = after
+
+        world.caller.write("a", self.place, write, rule)
+        compare_typed_key(world, node, self.keyspace, key)
+
+
+@step(per_round=8, is_interleaved=True)
 class TypedRead(RedisKeyStep):
     is_read = True
 

@@ -59,6 +59,7 @@ class Registers:
         if not operation.write_id:
             operation.timestamp = (now_ms << 16) + next(self._stamps)
             operation.write_id = operation.timestamp.to_bytes(16)
+            operation.set_ttl(now_ms)
         operation.begin_attempt()
         operation.tries += 1
         self.requests.append(operation.request)

@@ -357,3 +357,24 @@ async def test_invalid_terms_are_refused(site, fields):
     async with talking(site) as talk:
         failure = (await talk("SADD k a", until=in_ms(site, 20_000), **fields)).failure
         assert (failure.code, values(await talk("EXISTS k"))) == (pb.INVALID_REQUEST, [0])
+
+
+@pytest.mark.parametrize(
+    ("write", "retried"),
+    [("SADD k a", [1, 0, 0]), ("HSET k f v", [0, 0, 0]), ("ZADD k 1 a", [0, 0, 0])],
+)
+async def test_no_retry_of_writes_that_ran_as_one_adds_the_member_a_second_time(
+    site, write, retried
+):
+    async with talking(site) as talk:
+        latch, end = hold(site, "DEL k"), in_ms(site, 20_000)
+        attempts = [pb.Attempt(call_id=os.urandom(8), began=in_ms(site, 0)) for _ in range(3)]
+        for number, attempt in enumerate(attempts, start=1):
+            talk.send(write, until=end, attempt=attempt, id=number)
+            attempt.number = 1
+        await until(lambda: site.redis.grpc.running == 3)
+        site.node.latches.release(latch)
+        responses = sorted([await talk.responses.get() for _ in attempts], key=lambda x: x.id)
+        assert [values(each)[0] for each in responses] == [1, 0, 0]
+        again = [await talk(write, until=end, attempt=each) for each in reversed(attempts)]
+        assert [values(each)[0] for each in reversed(again)] == retried

@@ -92,20 +92,17 @@ class AsyncContainer(Generic[K, V]):
         """
         return await self._write("DEL", convert=bool, timeout=timeout)
 
-    async def clear(self, *, timeout: float | None = None) -> bool:  # type: ignore[override,unused-ignore]
+    async def clear(self, *, timeout: float | None = None) -> None:
         """Delete the key, as `delete` does. Its TTL ends with it.
 
         Args:
             timeout: Seconds for the whole call, including retries.
 
-        Returns:
-            Whether the key existed.
-
         Raises:
             Uncertain: The key may or may not have been deleted.
             KVError: Any other failure. Nothing was deleted.
         """
-        return await self.delete(timeout=timeout)
+        await self.delete(timeout=timeout)
 
     async def expire(
         self, ttl: float | timedelta | ExpiresAt, *, timeout: float | None = None

@@ -89,7 +89,7 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
             found += await self._read("HMGET", *group, r=r, timeout=timeout)
         return [None if each is None else self._codec.value(self._key, each) for each in found]
 
-    async def put(
+    async def put(  # type: ignore[override,unused-ignore]
         self,
         field: Key,
         value: V,

@@ -79,7 +79,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
             "LPUSH", *self._encoded(item), convert=int, expiry=(ttl, keep_ttl), timeout=timeout
         )
 
-    async def extend(
+    async def extend(  # type: ignore[override,unused-ignore]
         self,
         items: AsyncSource[V],
         *,

@@ -93,20 +93,17 @@ class Container(Generic[K, V]):
         """
         return self._write("DEL", convert=bool, timeout=timeout)
 
-    def clear(self, *, timeout: float | None = None) -> bool:  # type: ignore[override,unused-ignore]
+    def clear(self, *, timeout: float | None = None) -> None:
         """Delete the key, as `delete` does. Its TTL ends with it.
 
         Args:
             timeout: Seconds for the whole call, including retries.
 
-        Returns:
-            Whether the key existed.
-
         Raises:
             Uncertain: The key may or may not have been deleted.
             KVError: Any other failure. Nothing was deleted.
         """
-        return self.delete(timeout=timeout)
+        self.delete(timeout=timeout)
 
     def expire(self, ttl: float | timedelta | ExpiresAt, *, timeout: float | None = None) -> bool:
         """Set the TTL of the whole key. Writing members changes it only with `ttl`.

@@ -90,7 +90,7 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
             found += self._read("HMGET", *group, r=r, timeout=timeout)
         return [None if each is None else self._codec.value(self._key, each) for each in found]
 
-    def put(
+    def put(  # type: ignore[override,unused-ignore]
         self,
         field: Key,
         value: V,

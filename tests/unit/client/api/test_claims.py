@@ -11,7 +11,13 @@ import kvclient
 from kvclient import DecodeError, Uncertain
 from kvclient._api import async_claims, claims
 from kvclient._calls import claim_cursors
-from tests.support.fakes.registers import LOSE_REQUEST, LOSE_RESPONSE, AsyncRegisters, Registers
+from tests.support.fakes.registers import (
+    LOSE_REQUEST,
+    LOSE_RESPONSE,
+    START_MS,
+    AsyncRegisters,
+    Registers,
+)
 
 
 def numbered(count):
@@ -117,3 +123,32 @@ def test_undecodable_entry_stays_and_does_not_block_the_others(nodes):
         jobs(nodes).as_json().claim()
     assert jobs(nodes).as_json().claim() == ("b", 2)
     assert jobs(nodes).claim() == (b"a", b"not JSON")
+
+
+@pytest.mark.parametrize("value", [b"job", bytes(1 << 20)], ids=["small", "large"])
+def test_interrupted_claim_puts_its_entry_back_with_its_expiry(nodes, value):
+    jobs(nodes).put_if(b"a", value, absent=True, ttl=60)
+    nodes.faults.extend([None] * (len(value) > 3) + [KeyboardInterrupt()])
+    with pytest.raises(KeyboardInterrupt):
+        jobs(nodes).claim()
+    latest = jobs(nodes).get_latest(b"a")
+    assert (latest.value, latest.expires_ms) == (value, START_MS + 60_000)
+
+
+def test_cancelled_claim_does_not_overwrite_a_later_entry(monkeypatch):
+    async def finish(*arguments, **options):
+        monkeypatch.undo()
+        await shared.finish(*arguments, **options)
+        await queue.put_if(b"a", b"later", absent=True)
+        raise asyncio.CancelledError
+
+    async def test():
+        with pytest.raises(asyncio.CancelledError):
+            await queue.claim()
+        return await queue.claim()
+
+    shared = AsyncRegisters()
+    shared.fill(b"jobs", {b"a": b"first"})
+    queue = kvclient.AsyncKeyspace(shared, "default", None).collection("jobs")
+    monkeypatch.setattr(shared, "finish", finish)
+    assert asyncio.run(test()) == (b"a", b"later")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kvproto.formats.reasons import Reason
 from kvproto.policy.counter_writers import (
     LIFE_MS,
     TOTAL_MAX,
@@ -122,3 +123,16 @@ def test_writer_id_outlasts_the_retries_of_its_write() -> None:
 def test_a_writer_id_that_is_not_backdated_ends_after_a_day() -> None:
     minute = NOW_MS // 60_000
     assert writer_end_ms(minute << 37) == (minute + 24 * 60) * 60_000
+
+
+def test_writer_whose_earlier_total_is_lost_gets_a_new_id_each_time() -> None:
+    writer = CounterWriter()
+    writer.waiting.append((1, None))
+    writer.next_write(NOW_MS, bytes)
+    for _ in range(3):
+        assert writer.has_ended_early(Reason.WRITER_EXPIRED)
+        assert writer.reissue(NOW_MS, bytes).value == b"1"
+        assert not writer.has_ended_early(Reason.WRITER_EXPIRED)
+        writer.end(may_count=True)
+        writer.waiting.append((1, None))
+        writer.next_write(NOW_MS, bytes)
