@@ -182,7 +182,7 @@ def test_resolve_completes_typed_writes_once_and_leaves_later_ones_alone(kit):
         del db.hash("other")["plums"]
         for _ in range(2):
             results = {name: error.resolve() for name, error in errors.items()}
-            assert results == {"incr": 2, "put": None, "score": 3, "pop": b"first"}
+            assert results == {"incr": 2, "put": True, "score": 3, "pop": b"first"}
         assert (dict(db.hash("cart")), dict(db.hash("other"))) == ({b"figs": b"2"}, {})
         assert (dict(db.sorted_set("scores")), [*db.list("jobs")]) == ({b"ann": 3}, [b"second"])
 

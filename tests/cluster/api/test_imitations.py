@@ -90,7 +90,9 @@ def test_a_handle_does_what_its_built_in_type_does(db, kind):
     for number, use in enumerate(uses):
         handle = getattr(db.as_json(), kind)(f"{kind}:{number}")
         (handle.extend if kind == "list" else handle.update)(contents)
-        assert outcome(use, handle) == outcome(use, contents.copy()), number
+        (result, left), (expected, kept) = outcome(use, handle), outcome(use, contents.copy())
+        is_count = expected is None and isinstance(result, int)  # A write says what it changed.
+        assert (None if is_count else result, left) == (expected, kept), number
     assert public(type(contents)) - public(type(handle)) == lacking
 
 
