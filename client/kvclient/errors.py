@@ -90,7 +90,9 @@ class InvalidRequest(KVError):
 class WrongType(InvalidRequest):
     """The key has another type than the call needs, as when `get` finds a hash.
 
-    Use the calls for that type, such as those of `db.hash(key)`.
+    Use the calls for that type, such as those of `db.hash(key)`. A `delete` raises it if there is
+    no such key, but a collection of that name has entries: `db.collection(name).clear()` deletes
+    those.
 
     Attributes:
         key: The typed key that `items` or `rows` has met, or None if another call raised the error.
@@ -153,8 +155,8 @@ class Uncertain(KVError):
 
     Writes to typed keys can be resolved too, except for pushes, a list's `remove`, `trim` and
     assignment, and scripts. Those are applied at most once, so read the key to find out, or push a
-    job again and let it tolerate a second run. Repeat a collection's `delete_range`, and a change
-    of the cluster, its keyspaces or its users.
+    job again and let it tolerate a second run. Repeat a collection's `clear` or `delete_range`,
+    and a change of the cluster, its keyspaces or its users.
 
     Attributes:
         entry: The entry that an uncertain `claim` may have removed. None after other calls.

@@ -41,7 +41,8 @@ class AsyncCounters(KeyspaceView[AsyncConnection]):
                 timeout.
 
         Returns:
-            The new count. Different clients can get the same number, so do not use it as an id.
+            The new count. On a healthy cluster, concurrent callers get different numbers. While a
+            node fails, two can get the same one, so take ids from `next_number`.
 
         Raises:
             InvalidRequest: The key holds a value that is not an integer, or `by` is too large.

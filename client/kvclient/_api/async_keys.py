@@ -411,7 +411,7 @@ class AsyncKeys(AsyncCaching, AsyncModifying, AsyncCounters, AsyncExpiry, AsyncI
                 counted from when it is started.
 
         Returns:
-            The result of each delete, in the order of `keys`.
+            The result of each delete, in the order of `keys`. Testing its truth raises TypeError.
 
         Raises:
             PartialFailure: Some deletes failed. `results` has each key's result or error. Each
@@ -423,7 +423,7 @@ class AsyncKeys(AsyncCaching, AsyncModifying, AsyncCounters, AsyncExpiry, AsyncI
         """
         deletes = partial(validation.deletes, self._name, w=w, consistency=consistency)
         convert = partial(self._connection.write_result, self._session)
-        return await self._batch(deletes, keys, convert, timeout)
+        return responses.DeleteResults(await self._batch(deletes, keys, convert, timeout))
 
     async def get_many(
         self,

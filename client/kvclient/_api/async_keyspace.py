@@ -280,8 +280,9 @@ class AsyncKeyspace(
             A one-pass iterator of `(key, value)` pairs.
 
         Raises:
-            MultipleValues: During iteration, if a key has siblings. The listing can be continued
-                with the next key.
+            WrongType: During iteration, at a typed key such as a hash, which has no single value.
+            MultipleValues: During iteration, if a key has siblings. After either of these errors
+                the listing can be continued with the next key.
             InvalidRequest: An argument or the cursor is invalid.
             KVError: During iteration, if a page could not be read.
         """
@@ -415,8 +416,9 @@ class AsyncTypedKeyspace(AsyncTypedKeys[T], AsyncHandles[str, T], AsyncFeed[str,
 
         Raises:
             DecodeError: During iteration, if a key or value cannot be decoded.
-            MultipleValues: During iteration, if a key has siblings. After either of these errors
-                the listing can be continued with the next key.
+            WrongType: During iteration, at a typed key such as a hash, which has no single value.
+            MultipleValues: During iteration, if a key has siblings. After any of these errors the
+                listing can be continued with the next key.
             KVError: During iteration, if a page could not be read.
         """
         listing = self.raw.items(

@@ -412,7 +412,7 @@ class Keys(Caching, Modifying, Counters, Expiry, ItemAccess):
                 counted from when it is started.
 
         Returns:
-            The result of each delete, in the order of `keys`.
+            The result of each delete, in the order of `keys`. Testing its truth raises TypeError.
 
         Raises:
             PartialFailure: Some deletes failed. `results` has each key's result or error. Each
@@ -424,7 +424,7 @@ class Keys(Caching, Modifying, Counters, Expiry, ItemAccess):
         """
         deletes = partial(validation.deletes, self._name, w=w, consistency=consistency)
         convert = partial(self._connection.write_result, self._session)
-        return self._batch(deletes, keys, convert, timeout)
+        return responses.DeleteResults(self._batch(deletes, keys, convert, timeout))
 
     def get_many(
         self,

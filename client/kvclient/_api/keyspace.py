@@ -279,8 +279,9 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAcc
             A one-pass iterator of `(key, value)` pairs.
 
         Raises:
-            MultipleValues: During iteration, if a key has siblings. The listing can be continued
-                with the next key.
+            WrongType: During iteration, at a typed key such as a hash, which has no single value.
+            MultipleValues: During iteration, if a key has siblings. After either of these errors
+                the listing can be continued with the next key.
             InvalidRequest: An argument or the cursor is invalid.
             KVError: During iteration, if a page could not be read.
         """
@@ -414,8 +415,9 @@ class TypedKeyspace(TypedKeys[T], Handles[str, T], Feed[str, T]):
 
         Raises:
             DecodeError: During iteration, if a key or value cannot be decoded.
-            MultipleValues: During iteration, if a key has siblings. After either of these errors
-                the listing can be continued with the next key.
+            WrongType: During iteration, at a typed key such as a hash, which has no single value.
+            MultipleValues: During iteration, if a key has siblings. After any of these errors the
+                listing can be continued with the next key.
             KVError: During iteration, if a page could not be read.
         """
         listing = self.raw.items(

@@ -87,6 +87,22 @@ class _DeleteResult(WriteResult):
         return repr(WriteResult(*astuple(self)))
 
 
+class DeleteResults(list[WriteResult]):
+    """The results of `delete_many`, which cannot be taken for the number of deleted keys either."""
+
+    __bool__ = refusal(_NO_COUNT)
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, int | float):
+            raise TypeError(_NO_COUNT)
+        return super().__eq__(other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    __hash__ = None
+
+
 def write_of(operation: Operation, names: AckNames) -> WriteResult:
     """Return the result of a put or delete, or raise its error."""
     if operation.error is not None:

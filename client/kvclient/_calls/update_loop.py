@@ -29,7 +29,7 @@ from typing import Any, TypeAlias, TypeVar, cast
 
 from kvclient._base.key_names import Name
 from kvclient._base.randomness import RANDOM
-from kvclient._base.ttl import TTL, ExpiresAt, Lifetime
+from kvclient._base.ttl import TTL, ExpiresAt, Lifetime, exact_expiry
 from kvclient._calls import conditions, large_values, responses, validation
 from kvclient._calls.validation import Key, Value
 from kvclient._routing import kinds
@@ -89,7 +89,7 @@ def put_keeping_ttl(put: Operation) -> Steps[None]:
     responses.require_answer(read)
     if read.value is not None:
         winner = next(one for one in read.detail.siblings if one.won)
-        put.ttl_ms = ExpiresAt(stored_expiry(winner.expires_ms))
+        put.ttl_ms = exact_expiry(stored_expiry(winner.expires_ms))
     large_values.prepare(put)
     yield put
 
@@ -315,7 +315,7 @@ def _latest_expiry(read: Operation) -> ExpiresAt | None:
     merged value expires no earlier than any of them. Return None if the key is absent.
     """
     times = [requested_expiry(one.expires_ms) for one in _siblings(read) if not one.tombstone]
-    return ExpiresAt(stored_expiry(max(times))) if times else None
+    return exact_expiry(stored_expiry(max(times))) if times else None
 
 
 def _merged(merge: Merge, values: list[bytes]) -> bytes:

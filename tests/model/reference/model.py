@@ -37,6 +37,10 @@ _UNWRITTEN = KeyState()
 _LONG_TTL_S = 3_600
 """No run lasts this long."""
 
+KEEP = "keep"
+"""The TTL of a write that keeps the expiry of what it has read."""
+Ttl = float | str | None
+
 
 class Place(NamedTuple):
     """A keyspace's own keys, or the entries of one collection in it."""
@@ -196,15 +200,32 @@ class Model:
     ) -> None:
         """Apply a put that has the expiry of the version it read, or `ttl` if it read none."""
         fresh = self.versions_of(place.keyspace, value, ttl, attempt)
+        kept = self._keeping_expiry(fresh, self.readable(place, key, attempt), attempt)
+        self.store(place, key, kept, attempt)
+
+    def _keeping_expiry(
+        self, fresh: tuple[Version, ...], readable: Iterable[Version], attempt: Attempt
+    ) -> tuple[Version, ...]:
         versions: list[Version] = []
-        for read in self.readable(place, key, attempt):
+        for read in readable:
             if read.is_any_number:
                 versions.append(fresh[0]._replace(expiry=Interval(0, math.inf)))
             elif read.value is not None:
                 versions.append(fresh[0]._replace(expiry=read.expiry))
             if read.may_be_absent(attempt.during):
                 versions += fresh
-        self.store(place, key, distinct(tuple(versions)), attempt)
+        return distinct(tuple(versions))
+
+    def _versions_with_context(
+        self, place: Place, key: bytes, value: bytes | None, ttl: Ttl, attempt: Attempt
+    ) -> tuple[Version, ...]:
+        keeps = ttl == KEEP
+        plain = attempt._replace(session=None)
+        fresh = self.versions_of(place.keyspace, value, None if keeps else ttl, plain)
+        if value is None or not keeps:
+            return fresh
+        readable = (*self.readable(place, key, attempt), *self.state(place, key).rivals)
+        return self._keeping_expiry(fresh, readable, attempt)
 
     def store(
         self, place: Place, key: bytes, versions: tuple[Version, ...], attempt: Attempt
@@ -237,14 +258,14 @@ class Model:
         )
 
     def put_with_context(
-        self, place: Place, key: bytes, value: bytes | None, ttl: float | None, attempt: Attempt
+        self, place: Place, key: bytes, value: bytes | None, ttl: Ttl, attempt: Attempt
     ) -> None:
         """Apply a write whose context comes from a read just before it.
 
         It replaces only what that read returned, so after a stale read the latest version stays.
         """
         before = self.state(place, key)
-        versions = self.versions_of(place.keyspace, value, ttl, attempt._replace(session=None))
+        versions = self._versions_with_context(place, key, value, ttl, attempt)
         if not self.is_fresh(place.keyspace):
             versions += before.current
         self.store(place, key, versions, attempt)
@@ -252,10 +273,10 @@ class Model:
         self.add_rivals(place, key, tuple(unseen))
 
     def put_concurrently(
-        self, place: Place, key: bytes, value: bytes, ttl: float | None, attempt: Attempt
+        self, place: Place, key: bytes, value: bytes, ttl: Ttl, attempt: Attempt
     ) -> None:
         """Apply a write whose context is out of date, so that either it or its rival wins."""
-        versions = self.versions_of(place.keyspace, value, ttl, attempt._replace(session=None))
+        versions = self._versions_with_context(place, key, value, ttl, attempt)
         self.store(place, key, (*versions, *self.state(place, key).current), attempt)
         self.add_rivals(place, key, self.state(place, key).current)
 

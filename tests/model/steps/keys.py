@@ -11,6 +11,8 @@ import kvclient
 from tests.model import clients, values
 from tests.model.reading import observe, of_siblings
 from tests.model.reference.failure import Failure
+from tests.model.reference.listings import Selection, count_bounds
+from tests.model.reference.model import KEEP, Place
 from tests.model.reference.versions import CLOCK_LAG_S, MISSING, NEVER, Interval, Observation
 from tests.model.steps.base import DataStep, KeyStep, Step, draw_key, draw_place, scenario, step
 
@@ -99,13 +101,31 @@ class Delete(KeyStep):
         return cls(**draw_key(rng, layout, _ALL_KEYS))
 
     def run(self, world):
-        world.caller.write(
-            self.client,
-            self.place,
-            lambda db, timeout: db.delete(self.key_bytes, timeout=timeout),
-            lambda _, attempt: world.model.put(self.place, self.key_bytes, None, None, attempt),
-        )
-        require_quorum(world, self.keyspace)
+        model, place, key = world.model, self.place, self.key_bytes
+
+        def call(db, timeout):
+            try:
+                return db.delete(key, timeout=timeout)
+            except kvclient.WrongType:
+                return None
+
+        def rule(result, attempt):
+            least = most = 0
+            if not self.collection:
+                least, most = count_bounds(model, Place(self.keyspace, key), Selection(), attempt)
+            if result is None:
+                model.check(place, key, MISSING, attempt._replace(session=None))
+                if not most:
+                    raise Failure("wrong error", f"{place.name_of(key)} is no collection")
+                return
+            readable = model.readable(place, key, attempt)
+            may_exist = any(each.may_be_present(attempt.during) for each in readable)
+            if least and not may_exist and model.is_calm and attempt.is_acknowledged:
+                raise Failure("wrong success", f"{place.name_of(key)} is only a collection")
+            model.put(place, key, None, None, attempt)
+
+        if world.caller.write(self.client, place, call, rule) is not None:
+            require_quorum(world, self.keyspace)
 
 
 @step(per_round=40)
@@ -161,7 +181,12 @@ class Touch(KeyStep):
 
     @classmethod
     def draw(cls, rng, layout):
-        return cls(**draw_key(rng, layout, _ALL_KEYS), ttl=values.draw_ttl(rng) or 3_600)
+        return cls(**draw_key(rng, layout, _ALL_KEYS), ttl=values.draw_ttl(rng))
+
+    def is_possible(self, layout):
+        return super().is_possible(layout) and bool(
+            self.ttl or all(each.ttl for each in layout.recent_settings(self.keyspace))
+        )
 
     def run(self, world):
         def rule(found, attempt):
@@ -196,18 +221,18 @@ class Update(KeyStep):
         def change(old):
             new = None if self.deletes else b"u%d.%x" % (self.tag, zlib.crc32(old or b""))
             changes.append((old, new))
-            return new
+            return kvclient.DELETE if self.deletes else new
 
         def rule(result, attempt):
-            old, new = changes[-1]
+            (old, new), ttl = changes[-1], self.ttl or KEEP
             model.check(place, key, Observation.of(old), attempt, model.state(place, key).rivals)
-            model.put_with_context(place, key, new, self.ttl, attempt)
+            model.put_with_context(place, key, new, ttl, attempt)
             if attempt.is_acknowledged and result != new:
                 # The update met a sibling afterwards, or its own TTL has ended already.
                 rivals = model.state(place, key).rivals
                 model.check(place, key, Observation.of(result), attempt, rivals)
                 if result is not None:
-                    model.put_concurrently(place, key, result, self.ttl, attempt)
+                    model.put_concurrently(place, key, result, ttl, attempt)
 
         def call(db, timeout):
             return db.update(key, change, merge=lambda each: each[0], ttl=self.ttl, timeout=timeout)
