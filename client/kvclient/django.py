@@ -25,8 +25,10 @@ from asgiref.sync import sync_to_async  # It comes with Django, whose absence is
 from kvclient._api.cache_breaker import CacheBreaker
 from kvclient._api.cache_store import CacheStore
 from kvclient._api.local_cache_store import LocalCacheStore
+from kvclient._base.background import require_compute, result_of
 from kvclient._calls import validation
 from kvclient._calls.client_settings import parse_seeds
+from kvclient._calls.formats import Format
 from kvclient._calls.keyspace_view import DEFAULT_TIMEOUT_S
 from kvclient.bounds import KEY_BYTES, TTL_S
 from kvclient.errors import ConditionFailed, InvalidRequest, KVError
@@ -88,6 +90,24 @@ class KvnodeCache(BaseCache):  # type: ignore[misc]
         )
         found = zip(names, values, strict=True)
         return {key: _decode(stored) for key, stored in found if stored is not None}
+
+    def get_or_set(
+        self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> Any:
+        """Return a key's value, or store `default`. Of a function, all workers share one call."""
+        if not callable(default):
+            return super().get_or_set(key, default, timeout, version)
+        require_compute(default)
+        name, ttl = self._key(key, version), self._ttl(timeout)
+        outage: tuple[CacheStore | None, bytes | None] = None, None
+        store, stored = self._run(
+            [key], lambda store: (store, store.get(name)), outage, is_read=True
+        )
+        if stored is not None:
+            return _decode(stored)
+        if store is None or not ttl:
+            return result_of(default)
+        return store.compute_once(name, default, ttl, Format("a pickle", _encode, _decode), _PREFIX)
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
         """Return whether a key exists."""
@@ -179,7 +199,13 @@ class KvnodeCache(BaseCache):  # type: ignore[misc]
             )
         self._store.clear(_PREFIX)
 
-    # BaseCache builds the next four from single gets and sets, which is neither atomic nor fast.
+    # BaseCache builds the next five from single gets and sets, which is neither atomic nor fast.
+
+    async def aget_or_set(
+        self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> Any:
+        """Run `get_or_set` in a thread."""
+        return await sync_to_async(self.get_or_set)(key, default, timeout, version)
 
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """Run `incr` in a thread."""

@@ -10,9 +10,12 @@ Invariants:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
+from datetime import timedelta
 
 from kvclient._api.cache_store import INTEGER, CacheClient, CacheStore, for_each
+from kvclient.bounds import TTL_S
 from kvclient.errors import ConditionFailed, InvalidRequest
 
 _LEAST_TTL_S = 0.001
@@ -43,7 +46,8 @@ class LocalCacheStore(CacheStore):
         if found_ttl is None:
             raise ConditionFailed("the key is absent", version=0)
         # If the key expires or is deleted just now, the increment creates a counter with this TTL.
-        ttl = max(found_ttl, _LEAST_TTL_S)
+        # As a timedelta, no stored TTL is mistaken for a Unix time.
+        ttl = math.inf if found_ttl > TTL_S else timedelta(seconds=max(found_ttl, _LEAST_TTL_S))
         try:
             return self._retry(lambda db, left_s: db.incr(key, amount, ttl=ttl, timeout=left_s))
         except InvalidRequest:

@@ -16,6 +16,7 @@ from functools import partial
 from types import CoroutineType
 from typing import Any, Generic, NoReturn, TypeAlias, TypeVar, cast
 
+from kvclient._base.background import unless_coroutine
 from kvclient._base.key_names import describe
 from kvclient._base.ttl import TTL
 from kvclient._calls.update_loop import (
@@ -45,6 +46,8 @@ from kvclient.errors import (
 )
 
 T = TypeVar("T")
+
+_ASYNC_CODEC = "dumps and loads must be plain functions, because no client awaits them"
 
 TypedItems: TypeAlias = (
     Mapping[str, T]
@@ -262,7 +265,7 @@ def codec_format(dumps: Callable[[T], bytes | str], loads: Callable[[bytes], T])
 
 def _dump_with(dumps: Callable[[T], bytes | str], value: T) -> bytes:
     try:
-        encoded = dumps(value)
+        encoded = unless_coroutine(dumps(value), _ASYNC_CODEC)
     except (TypeError, ValueError):
         raise
     except Exception as error:
@@ -274,9 +277,10 @@ def _dump_with(dumps: Callable[[T], bytes | str], value: T) -> bytes:
 
 def _load_with(loads: Callable[[bytes], T], stored: bytes) -> T:
     try:
-        return loads(stored)
+        value = loads(stored)
     except Exception as error:
         raise ValueError(f"{type(error).__name__}: {error}") from error
+    return unless_coroutine(value, _ASYNC_CODEC)
 
 
 def _is_equal(dump: Callable[[T], bytes], one: T, other: T) -> bool:

@@ -24,9 +24,9 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from inspect import iscoroutine
 from typing import Any, TypeAlias, TypeVar, cast
 
+from kvclient._base.background import unless_coroutine
 from kvclient._base.key_names import Name
 from kvclient._base.randomness import RANDOM
 from kvclient._base.ttl import TTL, ExpiresAt, Lifetime, exact_expiry
@@ -134,12 +134,8 @@ def checked_merge(merge: Callable[[Sequence[Any]], ResultT], values: Sequence[ob
 
 
 def _refuse_coroutine(function: str, result: object) -> None:
-    if iscoroutine(result):
-        result.close()
-        raise TypeError(
-            f"{function} returned a coroutine: pass a plain function, because only the modify() "
-            "of an AsyncClient awaits a change"
-        )
+    advice = "pass a plain function, because only the modify() of an AsyncClient awaits a change"
+    unless_coroutine(result, f"{function} returned a coroutine: {advice}")
 
 
 def require_merge(merge: object) -> None:

@@ -3,6 +3,7 @@
 Invariants:
 - Nothing is written outside the destination directory, whatever the keys contain.
 - Each file is written atomically.
+- Other users can read no saved file. An existing destination directory keeps its mode.
 - Memory use is bounded by the number of jobs, for values of any size.
 """
 
@@ -10,10 +11,12 @@ from __future__ import annotations
 
 import asyncio
 import os
+import stat
 import sys
 import time
 from collections.abc import AsyncIterator
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Protocol
 
 import kvclient
@@ -27,6 +30,7 @@ from kvnode.cli.errors import FAILED, CommandError, describe_error
 from kvnode.cli.progress import Progress, progress
 from kvnode.cli.repair.missed_writes import wait_for_replicas
 from kvnode.storage.durable import PRIVATE_FOLDER, make_folder, writing
+from kvnode.storage.privacy import is_open_to_others
 from kvproto.text.formatting import printable
 
 _FAILED = "failed"
@@ -121,12 +125,16 @@ class Saver:
         self._root = os.path.realpath(folder)
         self._tally = tally
         self._shown = shown
+        self._withheld = 0
+        """The permissions that no file or directory in the destination gets."""
         self.typed_keys = 0
         """The number of keys that were skipped because they hold members, and not a value."""
 
     async def run(self, keys: AsyncIterator[bytes], prefix: bytes, *, jobs: int) -> None:
         """Save keys that share a prefix. The rest of each key is its file's relative path."""
         make_folder(self._root, mode=PRIVATE_FOLDER)
+        if is_open_to_others(Path(os.fsdecode(self._root))):
+            self._withheld = stat.S_IRWXO
         slots = asyncio.Semaphore(jobs)
         try:
             async with asyncio.TaskGroup() as group:
@@ -161,18 +169,19 @@ class Saver:
         parts = name.split(b"/")
         if b"\0" in name or any(part in (b"", b".", b"..") for part in parts):
             raise InvalidPath("the key is not a valid file name")
-        folder = os.path.join(self._root, *parts[:-1])  # noqa: PTH118
-        place = os.path.join(folder, parts[-1])  # noqa: PTH118
+        place = os.path.join(self._root, *parts)  # noqa: PTH118
         if os.path.commonpath([self._root, os.path.realpath(place)]) != self._root:
             raise InvalidPath("a symbolic link leads outside the destination directory")
-        make_folder(folder)
+        for depth in range(1, len(parts)):
+            folder = os.path.join(self._root, *parts[:depth])  # noqa: PTH118
+            make_folder(folder, mode=0o777 & ~self._withheld)
         return place
 
     async def _written(self, place: bytes, pieces: AsyncIterator[bytes]) -> int:
         """Write a file; return its size."""
         size = 0
         with ExitStack() as stack:
-            file = stack.enter_context(writing(place))
+            file = stack.enter_context(writing(place, mode=0o666 & ~self._withheld))
             async for piece in pieces:
                 await asyncio.to_thread(file.write, piece)
                 self._shown.bytes_done(len(piece))

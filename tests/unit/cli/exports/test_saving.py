@@ -90,3 +90,15 @@ def test_typed_keys_are_skipped_and_are_not_failures(tmp_path: Path) -> None:
     tally = saved(values, tmp_path)
 
     assert (tally.problems, [path.name for path in tmp_path.iterdir()]) == ({}, ["a"])
+
+
+def test_files_in_an_open_directory_are_closed_to_others(tmp_path: Path) -> None:
+    tmp_path.chmod(0o755)
+    (tmp_path / "old").touch()
+    (tmp_path / "old").chmod(0o664)
+
+    saved({b"p/old": b"1", b"p/a/b/new": b"2"}, tmp_path)
+
+    assert [each for each in tmp_path.rglob("*") if each.stat().st_mode & 0o007] == []
+    assert tmp_path.stat().st_mode & 0o777 == 0o755
+    assert (tmp_path / "old").stat().st_mode & 0o777 == 0o660

@@ -267,3 +267,14 @@ def test_a_lost_lock_is_logged_only_if_its_lease_ran_out(nodes, cache, caplog):
     assert not caplog.records
     cache.get_or_set("slow", lambda: nodes.sleep(20) or b"v")
     assert [each.step for each in caplog.records] == ["release"]
+
+
+def test_an_async_codec_is_refused(nodes, cache):
+    async def convert(value):
+        return value
+
+    with pytest.raises(TypeError, match="plain functions"):
+        cache.as_codec(convert, bytes).get_or_set("k", lambda: b"v")
+    nodes.write(b"k", b"v")
+    with pytest.raises(TypeError, match="plain functions"):
+        cache.as_codec(bytes, convert).get("k")

@@ -10,6 +10,8 @@ import pytest
 
 from kvclient import AsyncClient, ExpiresAt, InvalidRequest, UnknownKeyspace
 from kvclient._api.counters import Counters
+from kvclient._calls import validation
+from kvclient._calls.update_loop import put_keeping_ttl
 from kvclient.django import KvnodeCache
 from kvproto import kv_pb2 as pb
 from kvproto.formats.expiry import NEVER
@@ -92,6 +94,15 @@ def test_a_unix_time_is_refused_as_a_ttl(db, cluster, per_second, ahead_s):
         with pytest.raises(InvalidRequest, match="Unix time"):
             call()
     assert not cluster.received
+
+
+@pytest.mark.parametrize("stored", [1_800_000_000 * 10**6, 1_800_000_000 * 10**9])
+def test_keep_ttl_keeps_any_stored_expiry(stored):
+    put = validation.put("default", "k", b"v", None)
+    steps = put_keeping_ttl(put)
+    read = next(steps)
+    read.value, read.detail = b"v", pb.Detail(siblings=[pb.Sibling(expires_ms=stored, won=True)])
+    assert next(steps).ttl_ms.expires_ms == stored
 
 
 def test_a_deliberately_long_ttl_is_accepted(db):
