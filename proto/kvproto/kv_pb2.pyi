@@ -2317,6 +2317,7 @@ class Attempt(_message.Message):
     TOTAL_FIELD_NUMBER: _builtins.int
     FAILED_AT_FIELD_NUMBER: _builtins.int
     KNOWN_DIGEST_FIELD_NUMBER: _builtins.int
+    ALLOWS_FRACTION_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """The number of earlier attempts that may have been applied."""
     call_id: _builtins.bytes
@@ -2338,6 +2339,8 @@ class Attempt(_message.Message):
     """With `call_id`, for an HDEL or a ZREM of one member whose value the caller must get: the digest of the value that it
     has read, as in `replaced_digest`.
     """
+    allows_fraction: _builtins.bool
+    """With `increment_id`: HINCRBY also adds to a field that has a fraction, and then replies with the sum as text."""
     def __init__(
         self,
         *,
@@ -2348,10 +2351,11 @@ class Attempt(_message.Message):
         total: _builtins.int = ...,
         failed_at: _builtins.int = ...,
         known_digest: _builtins.int = ...,
+        allows_fraction: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["began", b"began", "call_id", b"call_id", "failed_at", b"failed_at", "increment_id", b"increment_id", "known_digest", b"known_digest", "number", b"number", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allows_fraction", b"allows_fraction", "began", b"began", "call_id", b"call_id", "failed_at", b"failed_at", "increment_id", b"increment_id", "known_digest", b"known_digest", "number", b"number", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2423,6 +2427,7 @@ class CommandsResponse(_message.Message):
     REPLACED_VALUE_FIELD_NUMBER: _builtins.int
     RECOGNISES_TAKES_FIELD_NUMBER: _builtins.int
     KEEPS_TTLS_FIELD_NUMBER: _builtins.int
+    EXPIRES_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     closing: _builtins.bool
     """This message is not a response. The node answers the running requests, refuses new ones, and then ends the stream."""
@@ -2439,6 +2444,8 @@ class CommandsResponse(_message.Message):
     recognises_takes: _builtins.bool
     """These two are always set, and are sent only because clients of 0.8.0 read them."""
     keeps_ttls: _builtins.bool
+    expires_ms: _builtins.int
+    """If the attempt has removed a member: the key's expiry until then, or 0 for none. A key loses it with its last member."""
     @_builtins.property
     def replies(self) -> _containers.RepeatedCompositeFieldContainer[Global___CommandReply]:
         """One for each command, with at most 48 MiB in all."""
@@ -2465,10 +2472,11 @@ class CommandsResponse(_message.Message):
         replaced_value: _builtins.bytes | None = ...,
         recognises_takes: _builtins.bool = ...,
         keeps_ttls: _builtins.bool = ...,
+        expires_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_replaced_value", b"_replaced_value", "claims", b"claims", "failure", b"failure", "replaced_value", b"replaced_value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_replaced_value", b"_replaced_value", "claims", b"claims", "closing", b"closing", "failure", b"failure", "hlc", b"hlc", "id", b"id", "keeps_ttls", b"keeps_ttls", "recognises_takes", b"recognises_takes", "replaced_digest", b"replaced_digest", "replaced_value", b"replaced_value", "replies", b"replies", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_replaced_value", b"_replaced_value", "claims", b"claims", "closing", b"closing", "expires_ms", b"expires_ms", "failure", b"failure", "hlc", b"hlc", "id", b"id", "keeps_ttls", b"keeps_ttls", "recognises_takes", b"recognises_takes", "replaced_digest", b"replaced_digest", "replaced_value", b"replaced_value", "replies", b"replies", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__replaced_value: _TypeAlias = _typing.Literal["replaced_value"]  # noqa: Y015
     _WhichOneofArgType__replaced_value: _TypeAlias = _typing.Literal["_replaced_value", b"_replaced_value"]  # noqa: Y015
