@@ -8,6 +8,7 @@ other key. It is distinct from a key of the same name outside the collection.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 from typing import Any
 
 from kvclient._api.async_cache_miss import range_marker
@@ -20,10 +21,10 @@ from kvclient._calls.async_connection import AsyncConnection
 from kvclient._calls.async_scan_iterators import AsyncListing
 from kvclient._calls.batches import RANGE_DELETE_KEYS
 from kvclient._calls.formats import JSON, TEXT, Format, T, codec_format, decode_key
-from kvclient._calls.scan_position import Watch
+from kvclient._calls.scan_position import ScanPosition, Watch
 from kvclient._calls.validation import Key
 from kvclient._sessions.session import Session
-from kvclient.errors import KVError
+from kvclient.errors import KVError, Uncertain
 from kvclient.results import Claimed
 from kvproto import kv_pb2 as pb
 
@@ -263,28 +264,14 @@ class AsyncCollection(AsyncCollectionAccess, AsyncClaims):
 
         Raises:
             PartialFailure: Some deletes failed. `results` covers only the last batch.
+            Uncertain: The error's `resolve` deletes the keys that are older than this call.
             KVError: An argument is invalid, or another request failed.
         """
         validation.consistency_level(consistency, w)
-        deleted = 0
-        listing = self.keys(start, end, prefix=prefix, consistency=consistency, timeout=timeout)
-        marker = range_marker(self._collection)
-        invalidation = validation.delete(
-            self._name, marker.key, w, consistency=consistency, collection=marker.collection
+        request = self._scan_request(
+            pb.LIST_KEYS, None, prefix, (start, end), consistency=consistency
         )
-        await self._connection.finish(invalidation, timeout, self._session)
-        responses.require_answer(invalidation)
-        try:
-            while keys := await _next_batch(listing):
-                deleted += len(
-                    await self.delete_many(keys, w=w, consistency=consistency, timeout=timeout)
-                )
-        except KVError as error:
-            if deleted:
-                error.outcome = "uncertain"
-                error.args = (f"deleted only {deleted:,} entries, so repeat the call: {error}",)
-            raise
-        return deleted
+        return await self._delete_range(request, w, 0, timeout)
 
     async def clear(self, *, timeout: float | None = None) -> None:
         """Delete all entries, as `delete_range` does without bounds. This is not atomic.
@@ -294,9 +281,41 @@ class AsyncCollection(AsyncCollectionAccess, AsyncClaims):
 
         Raises:
             KVError: A request failed. Some entries may be gone; call it again to delete the rest.
-                That also deletes entries that were put since, so `resolve` refuses to do it.
+                The `resolve` of an Uncertain deletes the entries that are older than this call.
         """
-        await self.delete_range(timeout=timeout)
+        await _without_count(lambda left_s: self.delete_range(timeout=left_s), timeout)
+
+    async def _delete_range(
+        self, request: pb.ListRequest, w: int | None, until: int, timeout: float | None
+    ) -> int:
+        """Delete the keys of a scan, except those with a timestamp above `until` if it is not 0."""
+
+        async def older(entry: pb.ListEntry) -> bytes | None:
+            return None if 0 < until < entry.timestamp else entry.key
+
+        request.what = pb.LIST_ITEMS if until else pb.LIST_KEYS  # Only items have timestamps.
+        listing = self._listing(ScanPosition(request, limit=None, cursor=None), timeout, older)
+        level, marker, deleted = request.consistency or None, range_marker(self._collection), 0
+        invalidation = validation.delete(
+            self._name, marker.key, w, consistency=level, collection=marker.collection
+        )
+        try:
+            await self._connection.finish(invalidation, timeout, self._session)
+            responses.require_answer(invalidation)
+        except Uncertain as error:
+            began = until or invalidation.timestamp
+            error.resolver = partial(self._delete_range, request, w, began)
+            raise
+        try:
+            while keys := await _next_batch(listing):
+                await self.delete_many(keys, w=w, consistency=level, timeout=timeout)
+                deleted += len(keys)
+        except KVError as error:
+            if deleted:
+                error.outcome = "uncertain"
+                error.args = (f"deleted only {deleted:,} entries, so repeat the call: {error}",)
+            raise
+        return deleted
 
     async def claim(self, *, timeout: float | None = None) -> Claimed[bytes, bytes] | None:
         """Remove one of the first entries and return it. Each entry goes to at most one caller.
@@ -505,3 +524,12 @@ async def _next_batch(keys: AsyncIterator[bytes]) -> list[bytes]:
     while len(batch) < RANGE_DELETE_KEYS and (key := await anext(keys, None)) is not None:
         batch.append(key)
     return batch
+
+
+async def _without_count(delete: Callable[[float | None], Any], timeout: float | None) -> None:
+    """Run `delete_range` or its `resolve` for `clear`, which returns nothing."""
+    try:
+        await delete(timeout)
+    except Uncertain as error:
+        error.resolver = error.resolver and partial(_without_count, error.resolver)
+        raise

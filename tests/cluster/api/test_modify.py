@@ -74,7 +74,7 @@ def test_the_kit_finds_a_blind_retry_of_modify(kit, resolves):
 
 
 def test_a_clear_that_fails_halfway_does_not_claim_that_it_had_no_effect(kit):
-    outcomes = set()
+    outcomes, left = set(), set()
     with kit.client() as db:
         room = db.collection("room")
         for fault in kit.each_fault():
@@ -85,7 +85,10 @@ def test_a_clear_that_fails_halfway_does_not_claim_that_it_had_no_effect(kit):
             except kvclient.KVError as error:
                 if room.count() == 1:
                     outcomes.add(error.outcome)
-    assert outcomes == {"uncertain"}
+                if isinstance(error, kvclient.Uncertain):
+                    room.put_many({"later": b"", "7": b"put again"})
+                    left.add((error.resolve(), *room.keys()))
+    assert (outcomes, left) == ({"uncertain"}, {(None, b"7", b"later")})
 
 
 def test_a_touch_without_a_ttl_needs_a_default_ttl(trio):

@@ -236,19 +236,21 @@ def test_a_collection_refuses_a_single_unnamed_bound(db, cluster):
     assert room.count("a", "b") == room.count("a", end="b") == room.delete_range(start="a") == 0
 
 
-def test_resolving_a_clear_deletes_no_later_entry(db, cluster):
+def test_resolving_a_range_delete_keeps_later_entries(db, cluster):
     room = db.collection("c")
-    for node in cluster.nodes:
-        node.script = lambda _: Hold()
-        node.on_list = lambda _: pb.ListResponse(entries=[pb.ListEntry(key=b"later")])
+    earlier = room.put("earlier", b"v")
+    cluster.script(lambda _: Hold())
     with pytest.raises(kvclient.Uncertain) as raised:
-        room.clear(timeout=0.2)
+        room.delete_range(timeout=0.2)
+    with pytest.raises(kvclient.Uncertain) as again:
+        raised.value.resolve(timeout=0.2)
+    cluster.script(lambda _: None)
+    stamps = {b"earlier": earlier.timestamp, b"later": room.put("later", b"v").timestamp}
+    entries = [pb.ListEntry(key=key, timestamp=stamp) for key, stamp in stamps.items()]
     for node in cluster.nodes:
-        node.script = lambda _: None
-    room.put("later", b"v")
-    with pytest.raises(kvclient.Uncertain, match="cannot be resolved"):
-        raised.value.resolve()
-    assert room.get("later") == b"v"
+        node.on_list = lambda _: pb.ListResponse(entries=entries)
+    assert again.value.resolve() == 1
+    assert room.get_many(stamps) == [None, b"v"]
 
 
 def test_clients_and_the_results_of_puts_are_true(db):
