@@ -2236,6 +2236,7 @@ class CommandsRequest(_message.Message):
     """Instead of being a request, this message ends the running request with the same id. That request then fails as
     UNCERTAIN, and the items that it has popped from lists are given back. If it has already ended, its response stands,
     but `pop_in_doubt` applies to the items of a response that the node had not finished sending.
+    A request with a call id that has popped no item gets its replies instead of failing.
     """
     consistency: _builtins.str
     """As in GetRequest."""
@@ -2332,7 +2333,7 @@ class Attempt(_message.Message):
     """
     total: _builtins.int
     failed_at: _builtins.int
-    """With `call_id`, if the call has failed and is being resolved: a hybrid timestamp at or after the end of all its
+    """If the call has a single write, has failed and is being resolved: a hybrid timestamp at or after the end of all its
     attempts until then. An assignment or a removal then does not replace what was written later.
     """
     known_digest: _builtins.int

@@ -89,7 +89,7 @@ class FieldIncrement(Pipeline):
         if increment.error is not None:
             return [deepcopy(increment.error)]
         is_float = self.request.commands[0].arguments[0] == _BY_FLOAT
-        return [increment.shown if is_float else int(increment.shown)]
+        return [(float if is_float or b"." in increment.shown else int)(increment.shown)]
 
 
 class _FieldSender:
@@ -145,3 +145,4 @@ class _Total(Pipeline):
     def _describe(self, attempt: pb.Attempt, began: int) -> None:
         super()._describe(attempt, began)
         attempt.increment_id, attempt.total = self._write_id, self._total
+        attempt.allows_fraction = True

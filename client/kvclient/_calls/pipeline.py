@@ -120,9 +120,11 @@ class Pipeline:
         """Set for a pop whose cancelled caller is going to call `withdraw`."""
         self._has_begun = self._is_withdrawn = False
         self._sent: tuple[CommandStream, Answer] | None = None
-        """The attempt in flight. That of a member's pop outlasts its caller's cancellation."""
+        """The attempt in flight. With `can_withdraw`, it outlasts its caller's cancellation."""
         self._answered_at = 0
-        """A timestamp after the writes of the latest response."""
+        """A timestamp after the writes of the latest response, or 0 if its node has none."""
+        self._expires_ms = 0
+        """As in `CommandsResponse`."""
 
     @property
     def can_resume(self) -> bool:
@@ -143,8 +145,12 @@ class Pipeline:
         return self._has_begun
 
     def undo(self, pop: Pipeline) -> None:
-        """Make this write, which gives back a pop's member, yield to all writes since that pop."""
+        """Make this write, which gives back a pop's member, yield to all writes since that pop.
+
+        It also restores the expiry, which the key has lost if that member was its last.
+        """
         self._failed_at = pop._answered_at
+        self.request.expires_ms, self.request.keep_ttl = pop._expires_ms, bool(pop._expires_ms)
 
     def _is_repeatable(self, place: int) -> bool:
         return self._is_idempotent[place] or bool(self.call_id)
@@ -273,25 +279,27 @@ class Pipeline:
     async def _receive(
         self, cluster: ClusterConnection, stream: CommandStream, answer: Answer
     ) -> list[Any]:
-        request, outlasts_caller = self.request, self.can_withdraw and not self._is_pop
+        request = self.request
         try:
-            response = await (asyncio.shield(answer) if outlasts_caller else answer)
+            response = await (asyncio.shield(answer) if self.can_withdraw else answer)
         except asyncio.CancelledError:
-            if outlasts_caller:
+            if self.can_withdraw:
                 self._sent = stream, answer
-                stream.interrupt(request.id)
+                stream.interrupt(request.id, cancels=self.is_blocking or self._is_pop)
             elif not answer.cancelled() and answer.exception() is None:
                 self._drop(cluster, answer.result())
             raise
         if isinstance(response, KVError):
             return [response for _ in self.is_read]
         if response.HasField("claims"):
+            if self._is_withdrawn:
+                stream.arrived_pops = max(0, stream.arrived_pops - 1)
+                self._drop(cluster, response)
+                return [None for _ in self.is_read]
             cluster.commands.confirm(request.keyspace, response.claims, stream)
             self.call_id = b""  # A retry would pop another item.
         self.replaced_digest = response.replaced_digest
-        if self.can_withdraw:
-            now = asyncio.get_running_loop().time()
-            self._answered_at = response.hlc or cluster.engine.clock.latest(now)
+        self._answered_at, self._expires_ms = response.hlc, response.expires_ms
         self.replaced_value = (
             response.replaced_value if response.HasField("replaced_value") else None
         )
@@ -310,7 +318,7 @@ class Pipeline:
             attempt.known_digest = self.known_digest
 
     def _drop(self, cluster: ClusterConnection, response: pb.CommandsResponse | KVError) -> None:
-        """Give back the items of a response that has arrived just as its caller was cancelled."""
+        """Give back the items of a response whose caller has been cancelled."""
         if not isinstance(response, KVError) and response.HasField("claims"):
             cluster.commands.give_back(self.request.keyspace, response.claims)
 
@@ -337,7 +345,7 @@ class Pipeline:
     def _results(self, cluster: ClusterConnection) -> list[Any]:
         """Return the final results, whose errors describe all attempts."""
         replies = with_node_ids(cluster, tuple(self._tried.values()))
-        results = list(self._best)
+        results, self.can_withdraw = list(self._best), False  # Nobody withdraws a `resolve`.
         # Among several writes, one that yields could miss what the others write again.
         may_yield = self.can_resume and len(self.written_keys) == 1
         if self._attempts and may_yield and not self._failed_at:

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable
+from fractions import Fraction
 from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
 
 from kvclient._base.clock import HybridClock
@@ -31,6 +32,7 @@ from kvclient._routing.operation import Operation
 from kvclient._routing.router import Router
 from kvclient._routing.shared_writers import SharedWriters, writers_of
 from kvclient.errors import InvalidRequest, KVError, Uncertain, UnknownKeyspace
+from kvproto.formats.amounts import amount_text
 from kvproto.formats.expiry import requested_expiry
 from kvproto.formats.timestamps import LOGICAL_BITS
 from kvproto.policy.counter_writers import CounterWriter, CounterWriters, PendingIncrement
@@ -302,7 +304,10 @@ def _carrier_of(leaving: PendingIncrement[Increment]) -> Carrier:
 
 def _own_number(carrier: Carrier, later: int) -> bytes:
     """Return the number that an increment would have got if those in its write had taken turns."""
-    return b"%d" % (int(carrier.shown) - later) if later and carrier.shown else carrier.shown
+    if not (later and carrier.shown):
+        return carrier.shown
+    parse = Fraction if b"." in carrier.shown else int  # Only a field can have a fraction.
+    return amount_text(parse(carrier.shown.decode()) - later)
 
 
 def _longest(lifetimes: Iterable[Lifetime], wall_ms: int) -> Lifetime:

@@ -7,6 +7,7 @@ an increment that races with the deletion of its hash cannot bring the old count
 from __future__ import annotations
 
 from collections.abc import Sequence
+from fractions import Fraction
 
 from kvnode.core.constants import KEY_BYTES_MAX
 from kvnode.core.messages.events import GetResult
@@ -48,6 +49,7 @@ from kvnode.redis.values import floats, increments
 from kvnode.redis.values.access import for_writer
 from kvnode.redis.values.rewrites import Target
 from kvnode.redis.values.stored import Update
+from kvproto.formats.amounts import amount_in, amount_text
 from kvproto.formats.expiry import NEVER
 
 _ALL = Span(KeyType.HASH.letter)
@@ -150,15 +152,25 @@ def hincrby(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     total = None if session.terms.attempt is None else session.terms.attempt.total
     (result,) = yield from key.open_with(key.reads([name], with_versions=total is not None))
     member = key.member_in(name, result)
+    old = amount_in(member.value) if member and total and total.allows_fraction else None
     if total is not None and increments.has_counted(result, total):
         if member is None:
             return amount  # Somebody has removed the field since.
+        amount = 0  # The field includes it already.
+    elif isinstance(old, Fraction):
+        increments.require_room(int(old), amount)
     elif member is not None:
         increments.require_room(integer(member.value, increments.FIELD_IS_NO_INTEGER), amount)
     target = yield from _prepare_count(key, name, result)
-    if total is not None:
+    if total is None:
+        return (yield from increments.add(session, target, amount))
+    if not isinstance(old, Fraction):
         return (yield from increments.store_total(session, target, total))
-    return (yield from increments.add(session, target, amount))
+    # A counter adds only a fraction to an assigned value that has one.
+    yield from increments.store_total(
+        session, target, total._replace(amount=Fraction(total.amount))
+    )
+    return amount_text(old + amount)
 
 
 def _prepare_count(key: TypedKey, name: bytes, result: GetResult) -> Steps[Target]:

@@ -193,13 +193,15 @@ class RunningRequest(NoConnection):
                 self._add(call, self._unless_incomplete(call, reply))
             if self._has_lost_reply:
                 self._give_back(after=earlier)
-        if self.is_abandoned:
+        # The caller of a cancelled pop of a member needs the reply, to give the member back.
+        if self.is_abandoned and (session.terms.identified is None or session.follow_ups):
             self._refuse(kv_pb2.UNCERTAIN, kv_pb2.UNCERTAIN_OUTCOME, "the request was cancelled")
             return
         while len(replies) < len(commands):
             fill(replies.add(), self._not_run())
         if (attempt := session.terms.attempt) is not None:
             self.response.replaced_digest = attempt.replaced or 0
+            self.response.expires_ms = attempt.expires_ms
             if attempt.replaced_value is not None:
                 self.response.replaced_value = attempt.replaced_value
             if attempt.claims is not None and session.follow_ups:

@@ -36,7 +36,9 @@ def _attempt_of(
         raise InvalidOperation(f"a call id has {CALL_ID_BYTES} bytes, and needs began before until")
     if len(given.increment_id) not in (0, WRITE_ID_BYTES):
         raise InvalidOperation(f"increment_id must have {WRITE_ID_BYTES} bytes")
-    total = Total(given.increment_id, given.total) if given.increment_id else None
+    total = None
+    if given.increment_id:
+        total = Total(given.increment_id, given.total, given.allows_fraction)
     if not takes_call_id(commands, has_total=total is not None):
         raise InvalidOperation("a retry cannot recognise these commands, so omit the call id")
     return Attempt(

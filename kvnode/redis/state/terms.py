@@ -27,6 +27,8 @@ class Total(NamedTuple):
 
     write_id: bytes
     amount: Amount
+    allows_fraction: bool = False
+    """Whether HINCRBY also adds to a field that has a fraction."""
 
 
 class HeldClaims(NamedTuple):
@@ -60,6 +62,8 @@ class Attempt:
     """If an earlier attempt has written a member, the digest of the value that it found."""
     replaced_value: bytes | None = None
     """The value that a pop by name has found, if its client has read another."""
+    expires_ms: int = 0
+    """The expiry that its key had when it removed a member."""
     popped: bytes | None = None
     """The member of a set that was removed under its call id."""
     has_lost_receipt: bool = False

@@ -474,6 +474,8 @@ class TypedKey:
         """Remove the key's expiry if its last member is gone, as a new key must not inherit it."""
         if not (self.has_type and self.header.expiry):
             return
+        for each in self.session.terms.attempts:  # Its client may give the member back.
+            each.expires_ms = self.header.expiry
         probe = has_members(self.session, self.key, self.key_type, self.watermark)
         try:
             if not (yield from as_node(probe)):

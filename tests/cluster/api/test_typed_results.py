@@ -11,6 +11,7 @@ import kvclient
 from kvclient._transport.command_streams import CommandStream
 from kvclient._transport.loop_thread import LoopThread
 from kvclient.testing import Cluster
+from tests.support.processes.nodes import until
 
 pytestmark = pytest.mark.slow
 
@@ -87,12 +88,15 @@ def cancel(kit, monkeypatch, pop, moment, meanwhile=lambda: None):
 
 
 @pytest.mark.parametrize("moment", ["sent", "answered"])
-@pytest.mark.parametrize("kind", [each for each in POPS if each != "list"])
+@pytest.mark.parametrize("kind", POPS)
 def test_a_cancelled_pop_leaves_its_member(kit, db, monkeypatch, kind, moment):
     pop, read = fill(db, kind)
-    before = read()
+    before, expires_ms = read(), 4_000_000_000_000
+    db.run_commands([("PEXPIREAT", "k", expires_ms)])
     cancel(kit, monkeypatch, pop, moment)
-    assert read() == before
+    if kind == "list":  # Its node gives the item back after it has responded.
+        until(lambda: read() == before)
+    assert (read(), db.run_commands([("PEXPIRETIME", "k")])) == (before, [expires_ms])
 
 
 @pytest.mark.parametrize(
@@ -196,6 +200,21 @@ def test_a_removal_that_is_resolved_leaves_later_writes(kit, db, remove):
     board.update(new=2, again=2)
     caught.value.resolve()
     assert board.copy() == {b"new": 2, b"again": 2}
+
+
+def test_ints_and_floats_are_added_to_one_field_at_the_same_time(kit, db):
+    async def main():
+        async with kit.async_client(timeout=30) as client:
+            field = client.hash("k")
+            await field.put("g", b"0.5")
+            assert [await field.incr("g", by) for by in (2, 0.5, 2, 2)] == [2.5, 3, 5, 7]
+            assert [await field.incr("f", by) for by in (0.5, 2, 0.5, 1)] == [0.5, 2.5, 3, 4]
+            return await asyncio.gather(*(field.incr("f", by) for by in (2, 2.5, 2) * 41))
+
+    sums = asyncio.run(main())
+    assert (len({*sums}), max(sums), db.hash("k")["f"]) == (123, 270.5, b"270.5")
+    with pytest.raises(kvclient.InvalidRequest, match="not an integer"):
+        db.run_commands([("HINCRBY", "k", "f", 1)])
 
 
 def test_an_open_client_counts_from_zero_after_each_restart_in_memory(kit, db):

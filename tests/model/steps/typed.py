@@ -248,6 +248,36 @@ class HashIncrementWithTtl(TypedWrite):
         compare_typed_key(world, node, self.keyspace, key)
 
 
+@step(per_round=4, is_interleaved=True)
+class HandleIncrement(TypedWrite):
+    """Adds an int or a float to a field that may have a fraction, with the Python client."""
+
+    key: str = KEYS[0]
+    by: float = 2
+
+    @classmethod
+    def draw(cls, rng, layout):
+        return cls(**_draw_key(rng, layout, KEYS[:1]), by=rng.choice((2, -3, 2.5)))
+
+    def run_on(self, world, node):
+        model, key = world.model, self.key_bytes
+        total = float((self.known(world).contents or {}).get(b"m9", 0)) + self.by
+
+        def increment(keyspace, timeout):
+            return keyspace.hash(key).incr(b"m9", self.by, timeout=timeout)
+
+        def rule(answer, attempt):
+            is_exact = attempt.is_acknowledged and model.is_typed_write_exact(self.keyspace)
+            changes = {b"m9": b"%.15g" % total}
+            after = after_write(self.known(world), changes, time.time(), is_exact=is_exact)
+            if after.contents is not None and answer != total:
+                raise Failure("wrong reply", f"incr of {key!r} returned {answer!r}, not {total}")
+            model.typed[self.keyspace][key] = after
+
+        world.caller.write("a", self.place, increment, rule)
+        compare_typed_key(world, node, self.keyspace, key)
+
+
 @step(per_round=8, is_interleaved=True)
 class HandleWrite(TypedWrite):
     """Adds or discards a member, or deletes the key, by a handle that returns what has changed."""

@@ -378,3 +378,20 @@ async def test_no_retry_of_writes_that_ran_as_one_adds_the_member_a_second_time(
         assert [values(each)[0] for each in responses] == [1, 0, 0]
         again = [await talk(write, until=end, attempt=each) for each in reversed(attempts)]
         assert [values(each)[0] for each in reversed(again)] == retried
+
+
+@pytest.mark.parametrize(
+    ("allows", "reply", "left"), [(True, b"2.5", b"2.5"), (False, "ERR", b"0.5")]
+)
+async def test_an_integer_is_added_to_a_fraction_only_if_the_client_allows_that(
+    site, allows, reply, left
+):
+    writer = CounterWriter()
+    writer.waiting.append((2, None))
+    write_id = writer.next_write(site.redis.host.wall_ms(), os.urandom).write_id
+    async with talking(site) as talk:
+        await talk("HSET k f 0.5")
+        call = Call(
+            site, talk, "HINCRBY k f 2", increment_id=write_id, total=2, allows_fraction=allows
+        )
+        assert [await call(), await call(), *values(await talk("HGET k f"))] == [reply, reply, left]

@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from fractions import Fraction
 from typing import Any, overload
 
 from kvclient._api.containers.async_base import AsyncContainer
@@ -25,7 +24,6 @@ from kvclient._calls.members import (
 )
 from kvclient._calls.validation import Key
 from kvclient.errors import InvalidRequest
-from kvproto.formats.amounts import amount_in
 from kvproto.policy.counter_writers import TOTAL_MAX
 
 
@@ -89,7 +87,7 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
             found += await self._read("HMGET", *group, r=r, timeout=timeout)
         return [None if each is None else self._codec.value(self._key, each) for each in found]
 
-    async def put(  # type: ignore[override,unused-ignore]
+    async def put(
         self,
         field: Key,
         value: V,
@@ -218,22 +216,15 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
         command, kind = ("HINCRBY", int) if isinstance(by, int) else ("HINCRBYFLOAT", float)
         words = command, name_bytes(field), number_bytes("by", by)
         pipeline = self._pipeline(words, expiry=(ttl, keep_ttl))
-
-        def number(results: list[Any]) -> Any:
-            return kind(only_reply(results))
-
         if abs(by) <= TOTAL_MAX:
             try:
-                return await self._complete(FieldIncrement(pipeline.request, ttl), number, timeout)
+                return await self._complete(
+                    FieldIncrement(pipeline.request, ttl), only_reply, timeout
+                )
             except InvalidRequest:
                 if kind is int:  # A conditional write can add floats that a counter cannot.
-                    stored = await self._read("HGET", words[1], timeout=timeout)
-                    if not isinstance(amount_in(stored or b""), Fraction) or float(by) != by:
-                        raise
-                    return await self.incr(
-                        field, float(by), ttl=ttl, keep_ttl=keep_ttl, timeout=timeout
-                    )
-        return await self._complete(pipeline, number, timeout)
+                    raise
+        return await self._complete(pipeline, lambda each: kind(only_reply(each)), timeout)
 
     async def discard(
         self, *fields: Key, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None

@@ -79,7 +79,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
             "LPUSH", *self._encoded(item), convert=int, expiry=(ttl, keep_ttl), timeout=timeout
         )
 
-    async def extend(  # type: ignore[override,unused-ignore]
+    async def extend(
         self,
         items: AsyncSource[V],
         *,

@@ -45,7 +45,7 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
             "SADD", name_bytes(member), convert=bool, expiry=(ttl, keep_ttl), timeout=timeout
         )
 
-    async def update(  # type: ignore[override,unused-ignore]
+    async def update(
         self,
         members: AsyncSource[Key] = (),
         *more: AsyncSource[Key],
@@ -116,7 +116,7 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
         """
         return await self._remove_existing("SREM", member, (ttl, keep_ttl), timeout)
 
-    async def difference_update(  # type: ignore[override,unused-ignore]
+    async def difference_update(
         self,
         members: AsyncSource[Key] = (),
         *more: AsyncSource[Key],

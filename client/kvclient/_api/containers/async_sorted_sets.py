@@ -69,7 +69,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
         score = await self._read("ZSCORE", name_bytes(member), r=r, timeout=timeout)
         return default if score is None else float(score)
 
-    async def put(  # type: ignore[override,unused-ignore]
+    async def put(
         self,
         member: Key,
         score: float,

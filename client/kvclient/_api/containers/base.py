@@ -271,7 +271,7 @@ class Container(Generic[K, V]):
                     write.undo(pipeline)
                     self._complete(write, only_reply, None)
 
-        pipeline.can_withdraw = True
+        pipeline.can_withdraw = restore is not None
         pop = partial(self._complete, pipeline, lambda each: convert(removed(each)), timeout)
         return self._keyspace._connection.cleanups.undoing(pop, give_back)  # noqa: SLF001
 

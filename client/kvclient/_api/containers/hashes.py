@@ -5,7 +5,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from fractions import Fraction
 from typing import Any, overload
 
 from kvclient._api.containers.base import Container
@@ -26,7 +25,6 @@ from kvclient._calls.members import (
 )
 from kvclient._calls.validation import Key
 from kvclient.errors import InvalidRequest
-from kvproto.formats.amounts import amount_in
 from kvproto.policy.counter_writers import TOTAL_MAX
 
 
@@ -90,7 +88,7 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
             found += self._read("HMGET", *group, r=r, timeout=timeout)
         return [None if each is None else self._codec.value(self._key, each) for each in found]
 
-    def put(  # type: ignore[override,unused-ignore]
+    def put(
         self,
         field: Key,
         value: V,
@@ -215,20 +213,13 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
         command, kind = ("HINCRBY", int) if isinstance(by, int) else ("HINCRBYFLOAT", float)
         words = command, name_bytes(field), number_bytes("by", by)
         pipeline = self._pipeline(words, expiry=(ttl, keep_ttl))
-
-        def number(results: list[Any]) -> Any:
-            return kind(only_reply(results))
-
         if abs(by) <= TOTAL_MAX:
             try:
-                return self._complete(FieldIncrement(pipeline.request, ttl), number, timeout)
+                return self._complete(FieldIncrement(pipeline.request, ttl), only_reply, timeout)
             except InvalidRequest:
                 if kind is int:  # A conditional write can add floats that a counter cannot.
-                    stored = self._read("HGET", words[1], timeout=timeout)
-                    if not isinstance(amount_in(stored or b""), Fraction) or float(by) != by:
-                        raise
-                    return self.incr(field, float(by), ttl=ttl, keep_ttl=keep_ttl, timeout=timeout)
-        return self._complete(pipeline, number, timeout)
+                    raise
+        return self._complete(pipeline, lambda each: kind(only_reply(each)), timeout)
 
     def discard(
         self, *fields: Key, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None

@@ -80,7 +80,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
             "LPUSH", *self._encoded(item), convert=int, expiry=(ttl, keep_ttl), timeout=timeout
         )
 
-    def extend(  # type: ignore[override,unused-ignore]
+    def extend(
         self,
         items: Source[V],
         *,

@@ -53,7 +53,7 @@ class _Sized:
 class MappingAccess(_Sized, MutableMapping[K, V]):
     """Makes a hash or a sorted set a `MutableMapping`."""
 
-    put: Callable[..., None]
+    put: Callable[..., bool]
     contains: Callable[..., bool]
     _remove: Callable[..., None]
     _names: Callable[..., Iterator[K]]
@@ -280,8 +280,8 @@ class SetAccess(_Sized, MutableSet[K]):
     """Makes a set a `MutableSet`. Operators such as `|` and `&` return a built-in set."""
 
     contains: Callable[..., bool]
-    update: Callable[..., None]
-    difference_update: Callable[..., None]
+    update: Callable[..., int]
+    difference_update: Callable[..., int]
 
     @classmethod
     def _from_iterable(cls, members: Iterable[Any]) -> set[Any]:
@@ -463,7 +463,7 @@ class SequenceAccess(_Sized, Sequence[V]):
     get: Callable[..., V]
     put: Callable[..., None]
     range: Callable[..., list[V]]
-    extend: Callable[..., None]
+    extend: Callable[..., int]
     contains: Callable[..., bool]
     _items: Callable[..., Iterator[V]]
 

@@ -46,7 +46,7 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
             "SADD", name_bytes(member), convert=bool, expiry=(ttl, keep_ttl), timeout=timeout
         )
 
-    def update(  # type: ignore[override,unused-ignore]
+    def update(
         self,
         members: Source[Key] = (),
         *more: Source[Key],
@@ -115,7 +115,7 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
         """
         return self._remove_existing("SREM", member, (ttl, keep_ttl), timeout)
 
-    def difference_update(  # type: ignore[override,unused-ignore]
+    def difference_update(
         self,
         members: Source[Key] = (),
         *more: Source[Key],

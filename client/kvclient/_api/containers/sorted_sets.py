@@ -70,7 +70,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
         score = self._read("ZSCORE", name_bytes(member), r=r, timeout=timeout)
         return default if score is None else float(score)
 
-    def put(  # type: ignore[override,unused-ignore]
+    def put(
         self,
         member: Key,
         score: float,
