@@ -1184,8 +1184,8 @@ class IncrementResponse(_message.Message):
     VALUE_FIELD_NUMBER: _builtins.int
     ACKED_BY_FIELD_NUMBER: _builtins.int
     value: _builtins.int
-    """The counter's value, including all increments acknowledged earlier. Do not use it as a unique id: two callers can
-    receive the same value.
+    """The counter's value, including all increments acknowledged earlier. Do not use it as a unique id: while a node
+    fails, two callers can receive the same value.
     """
     @_builtins.property
     def acked_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...

@@ -135,6 +135,11 @@ def groups_of(
 
 def inclusive(start: int | None, stop: int | None) -> tuple[int, int]:
     """Convert the bounds of a slice to the first and the last index, as Redis expects them."""
+    if start is not None and stop == -1:
+        raise InvalidRequest(
+            "a stop of -1 includes the last item in Redis, but excludes it in a slice: leave it "
+            "out to include that item, or pass start=None or a positive stop to exclude it"
+        )
     start, stop = (None if each is None else index_of(each) for each in (start, stop))
     return (1, 0) if stop == 0 else (start or 0, -1 if stop is None else stop - 1)
 

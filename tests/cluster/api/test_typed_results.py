@@ -225,3 +225,13 @@ def test_an_open_client_counts_from_zero_after_each_restart_in_memory(kit, db):
         kit.kill(*kit.ids)
         kit.start(*kit.ids)
         kit.wait_linked()
+
+
+def test_a_stop_of_minus_one_is_refused_except_in_a_slice(trio):
+    with trio.client() as db:
+        jobs, board = db.as_text().list("minus:list"), db.sorted_set("minus:board")
+        jobs.extend(["a", "b", "c"])
+        for call in (jobs.range, jobs.trim, board.range):
+            with pytest.raises(kvclient.InvalidRequest):
+                call(0, -1)
+        assert (jobs.range(), jobs.range(None, -1), jobs[1:-1]) == ([*"abc"], [*"ab"], ["b"])

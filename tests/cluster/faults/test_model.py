@@ -20,7 +20,7 @@ from tests.support.scale import is_soak, lasting
 # The harness has its own time limits, which name what hangs. Shrinking a failure takes time too.
 pytestmark = pytest.mark.timeout(3_600)
 
-QUICK_SEED = 867
+QUICK_SEED = 3
 QUICK_COLLECTION = 3_000
 FURTHER_SEEDS = (15, 48)
 

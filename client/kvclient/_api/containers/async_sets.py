@@ -10,6 +10,7 @@ from kvclient._api.containers.async_base import AsyncContainer
 from kvclient._api.containers.protocols import AsyncEstimateAccess, AsyncSetAccess
 from kvclient._base.sources import AsyncSource, async_collected
 from kvclient._base.ttl import TTL
+from kvclient._calls.async_one_pass import async_one_pass
 from kvclient._calls.commands import nothing, only_reply
 from kvclient._calls.members import K, index_of, joined, name_bytes, writes_of
 from kvclient._calls.validation import Key, key_bytes
@@ -225,6 +226,7 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
         """
         return int(await self._read("SCARD", r=r, timeout=timeout))
 
+    @async_one_pass
     async def members(
         self, *, r: int | None = None, timeout: float | None = None
     ) -> AsyncIterator[K]:

@@ -11,6 +11,7 @@ from kvclient._api.containers.async_base import AsyncContainer
 from kvclient._api.containers.protocols import MISSING, AsyncMappingAccess
 from kvclient._base.sources import AsyncSource, async_collected
 from kvclient._base.ttl import TTL
+from kvclient._calls.async_one_pass import async_one_pass
 from kvclient._calls.commands import Argument
 from kvclient._calls.members import (
     D,
@@ -427,7 +428,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
 
         Args:
             start: The first position, as in a slice.
-            stop: The position after the last, as in a slice.
+            stop: The position after the last, as in a slice. -1 is refused after a start.
             reverse: Count from the highest score.
             r: How many replicas must respond. With 1, the key can be read wherever it can be
                 changed, but the result may miss writes. Defaults to the keyspace's r.
@@ -443,6 +444,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
         found = await self._read("ZRANGE", *inclusive(start, stop), *options, r=r, timeout=timeout)
         return [(self._codec.name(member), float(score)) for member, score in found]
 
+    @async_one_pass
     async def between(
         self,
         low: float = -math.inf,
@@ -457,7 +459,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
         Args:
             low: The lowest score, inclusive.
             high: The highest score, inclusive.
-            reverse: Begin with the highest score.
+            reverse: Begin with the highest score. `low` still comes first.
             r: How many replicas must respond. With 1, the key can be read wherever it can be
                 changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for each page.

@@ -267,7 +267,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
 
         Args:
             start: The first position, as in a slice.
-            stop: The position after the last, as in a slice.
+            stop: The position after the last, as in a slice. -1 is refused after a start.
             r: How many replicas must respond. With 1, the key can be read wherever it can be
                 changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
@@ -288,7 +288,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
 
         Args:
             start: The first position to keep, as in a slice.
-            stop: The position after the last, as in a slice.
+            stop: The position after the last, as in a slice. -1 is refused after a start.
             timeout: Seconds for the whole call, including retries.
 
         Raises:

@@ -476,9 +476,11 @@ class SequenceAccess(_Sized, Sequence[V]):
     def __getitem__(self, index: int | slice) -> V | list[V]:
         if not isinstance(index, slice):
             return self.get(index)
-        if index.step in (None, 1):
-            return self.range(index.start, index.stop)
-        return list(iter(self))[index]
+        if index.step not in (None, 1):
+            return list(iter(self))[index]
+        if index.stop == -1:  # `range` refuses this as ambiguous, which a slice is not.
+            return self.range(index.start)[:-1]
+        return self.range(index.start, index.stop)
 
     def __setitem__(self, index: int, item: V) -> None:
         self.put(index, item)

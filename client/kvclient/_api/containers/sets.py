@@ -13,6 +13,7 @@ from kvclient._base.sources import Source, collected
 from kvclient._base.ttl import TTL
 from kvclient._calls.commands import nothing, only_reply
 from kvclient._calls.members import K, index_of, joined, name_bytes, writes_of
+from kvclient._calls.one_pass import one_pass
 from kvclient._calls.validation import Key, key_bytes
 from kvclient.errors import InvalidRequest
 
@@ -216,6 +217,7 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
         """
         return int(self._read("SCARD", r=r, timeout=timeout))
 
+    @one_pass
     def members(self, *, r: int | None = None, timeout: float | None = None) -> Iterator[K]:
         """Iterate over the members, one page at a time, as iterating over the set does.
 

@@ -22,6 +22,7 @@ from kvclient._calls.members import (
     number_bytes,
     writes_of,
 )
+from kvclient._calls.one_pass import one_pass
 from kvclient._calls.score_pages import ScorePages
 from kvclient._calls.validation import Key
 
@@ -424,7 +425,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
 
         Args:
             start: The first position, as in a slice.
-            stop: The position after the last, as in a slice.
+            stop: The position after the last, as in a slice. -1 is refused after a start.
             reverse: Count from the highest score.
             r: How many replicas must respond. With 1, the key can be read wherever it can be
                 changed, but the result may miss writes. Defaults to the keyspace's r.
@@ -440,6 +441,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
         found = self._read("ZRANGE", *inclusive(start, stop), *options, r=r, timeout=timeout)
         return [(self._codec.name(member), float(score)) for member, score in found]
 
+    @one_pass
     def between(
         self,
         low: float = -math.inf,
@@ -454,7 +456,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
         Args:
             low: The lowest score, inclusive.
             high: The highest score, inclusive.
-            reverse: Begin with the highest score.
+            reverse: Begin with the highest score. `low` still comes first.
             r: How many replicas must respond. With 1, the key can be read wherever it can be
                 changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for each page.

@@ -131,6 +131,14 @@ def test_the_result_of_a_delete_is_no_count(db, use):
             use(each)
 
 
+@pytest.mark.parametrize("use", [bool, lambda x: x == 1, lambda x: x != 0], ids=itertools.count())
+def test_the_result_of_delete_many_is_no_count(db, use):
+    results = db.as_text().delete_many(["token"])
+    with pytest.raises(TypeError, match="delete_if"):
+        use(results)
+    assert results == [results[0]] == pickle.loads(pickle.dumps(results))
+
+
 def unconnected():
     return kvclient.AsyncClient("127.0.0.1:1")
 
@@ -139,6 +147,7 @@ def listings(db):
     room = db.collection("c")
     yield from (db.keys(), db.items(), db.rows(), db.key_types(), db.collections(), db.watch())
     yield from (db.collection_rows(), db.as_text().keys(), db.as_json().watch())
+    yield from (db.set("s").members(), db.sorted_set("z").between(0, 1))
     yield from (room.keys(), room.range(), room.as_text().items())
 
 
