@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain
 from typing import Any, Generic, TypeAlias, TypeVar, cast
@@ -44,6 +45,16 @@ class Codec(Generic[K, V]):
     name: Callable[[bytes], K]
     values: Format[V]
 
+    def as_returned(self, name: Any) -> Any:
+        """Return a name as the handle would, because "a" and b"a" are the same name.
+
+        Anything that the handle could not return is left unchanged.
+        """
+        if isinstance(name, str | bytes):
+            with suppress(DecodeError, InvalidRequest):
+                return self.name(argument_bytes(name))
+        return name
+
     def value(self, key: bytes, stored: bytes) -> V:
         """Decode a value. A DecodeError carries it, because a pop has already removed it."""
         try:
@@ -64,7 +75,9 @@ def codec_of(values: Format[V]) -> Codec[str, V]:
 def name_bytes(name: Key) -> bytes:
     """Validate a field or a member, which may be empty, and return it as bytes."""
     if not isinstance(name, (str, bytes)):
-        raise TypeError(f"a field or member must be str or bytes, got {type(name).__name__}")
+        advice = ": use a sorted set's range(start, stop)" if isinstance(name, slice) else ""
+        kind = type(name).__name__
+        raise TypeError(f"a field or member must be str or bytes, got {kind}{advice}")
     return argument_bytes(name)
 
 
@@ -139,6 +152,12 @@ def inclusive(start: int | None, stop: int | None) -> tuple[int, int]:
         raise InvalidRequest(
             "a stop of -1 includes the last item in Redis, but excludes it in a slice: leave it "
             "out to include that item, or pass start=None or a positive stop to exclude it"
+        )
+    if start is not None and stop == 0:
+        raise InvalidRequest(
+            "a stop of 0 includes the first item in Redis, but selects nothing in a slice: use "
+            "range(0, 1) or trim(0, 1) for the first item, and clear() to remove all. The start "
+            "comes before the stop, also with reverse=True"
         )
     start, stop = (None if each is None else index_of(each) for each in (start, stop))
     return (1, 0) if stop == 0 else (start or 0, -1 if stop is None else stop - 1)

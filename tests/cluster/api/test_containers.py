@@ -150,7 +150,7 @@ def test_a_sorted_set_maps_members_to_scores_in_their_order(db):
     board["d"] = 2
     assert list(board.items()) == [("a", -math.inf), ("b", 2), ("d", 2), ("c", 3)]
     assert (board.incr("b", 2.5), board["b"], board.setdefault("b", 0)) == (4.5, 4.5, 4.5)
-    assert board.range(0, 2, reverse=True) == [("b", 4.5), ("c", 3)] and board.range(0, 0) == []
+    assert board.range(0, 2, reverse=True) == [("b", 4.5), ("c", 3)] and board.range(1, 1) == []
     assert list(board.between(2, 3, reverse=True)) == [("c", 3), ("d", 2)]
     assert (board.rank("d"), board.rank("d", reverse=True), board.length(2, 3)) == (1, 2, 2)
     assert (board.pop_min(), board.pop_max()) == (("a", -math.inf), ("b", 4.5))

@@ -16,6 +16,7 @@ from kvclient._calls import validation
 from kvclient._calls.cleanups import giving_back
 from kvclient._calls.commands import Argument, only_reply, request_of, seconds_of_pttl
 from kvclient._calls.conditions import wait_seconds
+from kvclient._calls.handle_advice import HandleAdvice, refuse_redis_options
 from kvclient._calls.members import GROUP_MEMBERS, PAGE_MEMBERS, Codec, K, V, name_bytes, pairs_of
 from kvclient._calls.pipeline import GroupedWrite, Pipeline
 from kvclient._calls.validation import Key
@@ -47,7 +48,7 @@ class _Changed(Exception):
     """A pop by name has found another value, which is the argument, and has not removed it."""
 
 
-class AsyncContainer(Generic[K, V]):
+class AsyncContainer(HandleAdvice, Generic[K, V]):
     """The base class of the handles for typed keys. A handle holds no data."""
 
     def __init__(self, keyspace: AsyncCommands, key: Key, codec: Codec[K, V]) -> None:
@@ -370,6 +371,7 @@ class AsyncContainer(Generic[K, V]):
         """Return the pairs that a mapping's `update` writes, and its expiry."""
         if not isinstance(keep_ttl, bool):
             raise TypeError("keep_ttl must be True or False: to write that name, pass a dict")
+        refuse_redis_options(named)
         pairs = pairs_of(given, named, ttl=ttl, keep_ttl=keep_ttl or None, timeout=timeout)
         return pairs, (ttl, keep_ttl)
 

@@ -10,6 +10,7 @@ from kvclient._api.containers.async_base import AsyncContainer
 from kvclient._api.containers.protocols import MISSING, AsyncMappingAccess
 from kvclient._base.sources import AsyncSource, async_collected
 from kvclient._base.ttl import TTL
+from kvclient._calls.async_one_pass import async_one_pass
 from kvclient._calls.commands import only_reply
 from kvclient._calls.field_increments import FieldIncrement
 from kvclient._calls.members import (
@@ -33,6 +34,8 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
     With a `Client` it is a `MutableMapping`. Fields are given as str or bytes, and are iterated in
     no particular order. Every call raises `WrongType` if the key has another type.
     """
+
+    _type_name = "hash"
 
     @overload  # type: ignore[override,unused-ignore]
     async def get(
@@ -136,7 +139,8 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
-            **named: Further fields. Pass those named like another argument in `items`.
+            **named: Further fields. Pass those named like an option, also one of redis-py such as
+                `mapping` or `ex`, in `items`.
 
         Returns:
             How many of the fields are new.
@@ -318,11 +322,13 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
         """
         return int(await self._read("HLEN", r=r, timeout=timeout))
 
+    @async_one_pass
     async def _items(self, r: int | None) -> AsyncIterator[tuple[K, V]]:
         async for page in self._scan("HSCAN", r, None):
             for field, value in zip(page[::2], page[1::2], strict=True):
                 yield self._codec.name(field), self._codec.value(self._key, value)
 
+    @async_one_pass
     async def _names(self, r: int | None) -> AsyncIterator[K]:
         async for page in self._scan("HSCAN", r, None):
             for field in page[::2]:

@@ -5,13 +5,15 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from functools import partial
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, Never, TypeAlias
 
 from kvclient._api.containers.async_base import AsyncContainer
 from kvclient._api.containers.protocols import AsyncSequenceAccess
+from kvclient._base.advice import hide_catch_alls
 from kvclient._base.sources import AsyncSource, async_collected
 from kvclient._base.ttl import TTL
 from kvclient._calls import validation
+from kvclient._calls.async_one_pass import async_one_pass
 from kvclient._calls.commands import Argument, nothing
 from kvclient._calls.members import (
     PAGE_MEMBERS,
@@ -34,6 +36,8 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
     With a `Client` it is a `Sequence`. Calls that remove or replace single items need a majority of
     the key's replicas. Every call raises `WrongType` if the key has another type.
     """
+
+    _type_name = "list"
 
     async def append(
         self, item: V, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
@@ -141,7 +145,8 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
             timeout,
         )
 
-    async def pop(self, *, wait: float = 0, timeout: float | None = None) -> V:
+    @hide_catch_alls
+    async def pop(self, *extra: Never, wait: float = 0, timeout: float | None = None) -> V:  # noqa: D417
         """Remove the item at the right end. No other caller gets it.
 
         Args:
@@ -158,6 +163,8 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
                 cluster's `pop_in_doubt` applies to it.
             KVError: Any other failure. Nothing was changed.
         """
+        if extra:
+            raise TypeError("pop() takes no position or count: use popleft() for the first item")
         return await self._take("RPOP", wait=wait, timeout=timeout)
 
     async def popleft(self, *, wait: float = 0, timeout: float | None = None) -> V:
@@ -266,7 +273,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
 
         Args:
             start: The first position, as in a slice.
-            stop: The position after the last, as in a slice. -1 is refused after a start.
+            stop: The position after the last, as in a slice. 0 and -1 are refused after a start.
             r: How many replicas must respond. With 1, the key can be read wherever it can be
                 changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
@@ -287,7 +294,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
 
         Args:
             start: The first position to keep, as in a slice.
-            stop: The position after the last, as in a slice. -1 is refused after a start.
+            stop: The position after the last, as in a slice. 0 and -1 are refused after a start.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
@@ -409,7 +416,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         return int(await self._read("LLEN", r=r, timeout=timeout))
 
     def __aiter__(self) -> AsyncIterator[V]:
-        return self._items(reverse=False)
+        return aiter(self._items(reverse=False))
 
     @property
     def _has_other_encodings(self) -> bool:
@@ -431,6 +438,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
                     break
         return positions
 
+    @async_one_pass
     async def _items(self, *, reverse: bool) -> AsyncIterator[V]:
         async for stored in self._stored_items(reverse=reverse, r=None, timeout=None):
             yield self._codec.value(self._key, stored)
@@ -464,7 +472,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
 
     def _item(self, reply: Any) -> V:
         if reply is None:
-            raise IndexError("pop from an empty list")
+            raise IndexError("pop from an empty list; wait= sets how long a pop waits")
         return self._codec.value(self._key, _stored_in(reply))
 
     def _encoded(self, item: V) -> tuple[bytes]:

@@ -4,10 +4,11 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
-from typing import Any
+from typing import Any, Never
 
 from kvclient._api.containers.async_base import AsyncContainer
 from kvclient._api.containers.protocols import AsyncEstimateAccess, AsyncSetAccess
+from kvclient._base.advice import hide_catch_alls
 from kvclient._base.sources import AsyncSource, async_collected
 from kvclient._base.ttl import TTL
 from kvclient._calls.async_one_pass import async_one_pass
@@ -24,8 +25,16 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
     particular order. Every call raises `WrongType` if the key has another type.
     """
 
-    async def add(  # type: ignore[override,unused-ignore]
-        self, member: Key, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
+    _type_name = "set"
+
+    @hide_catch_alls
+    async def add(  # type: ignore[override,unused-ignore]  # noqa: D417
+        self,
+        member: Key,
+        *extra: Never,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
     ) -> bool:
         """Add a member.
 
@@ -42,6 +51,8 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
+        if extra:
+            raise TypeError("add() takes one member: use update(members), and ttl= for a TTL")
         return await self._write(
             "SADD", name_bytes(member), convert=bool, expiry=(ttl, keep_ttl), timeout=timeout
         )
@@ -248,7 +259,7 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
                 yield self._codec.name(member)
 
     def __aiter__(self) -> AsyncIterator[K]:
-        return self.members()
+        return aiter(self.members())
 
 
 class AsyncRemoteHyperLogLog(AsyncContainer[Any, Any], AsyncEstimateAccess):

@@ -23,6 +23,7 @@ from kvclient._calls.members import (
     number_bytes,
     writes_of,
 )
+from kvclient._calls.one_pass import one_pass
 from kvclient._calls.validation import Key
 from kvclient.errors import InvalidRequest
 from kvproto.policy.counter_writers import TOTAL_MAX
@@ -34,6 +35,8 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
     With a `Client` it is a `MutableMapping`. Fields are given as str or bytes, and are iterated in
     no particular order. Every call raises `WrongType` if the key has another type.
     """
+
+    _type_name = "hash"
 
     @overload  # type: ignore[override,unused-ignore]
     def get(
@@ -137,7 +140,8 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
-            **named: Further fields. Pass those named like another argument in `items`.
+            **named: Further fields. Pass those named like an option, also one of redis-py such as
+                `mapping` or `ex`, in `items`.
 
         Returns:
             How many of the fields are new.
@@ -311,11 +315,13 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
         """
         return int(self._read("HLEN", r=r, timeout=timeout))
 
+    @one_pass
     def _items(self, r: int | None) -> Iterator[tuple[K, V]]:
         for page in self._scan("HSCAN", r, None):
             for field, value in zip(page[::2], page[1::2], strict=True):
                 yield self._codec.name(field), self._codec.value(self._key, value)
 
+    @one_pass
     def _names(self, r: int | None) -> Iterator[K]:
         for page in self._scan("HSCAN", r, None):
             for field in page[::2]:

@@ -6,10 +6,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, Never, TypeAlias
 
 from kvclient._api.containers.base import Container
 from kvclient._api.containers.protocols import SequenceAccess
+from kvclient._base.advice import hide_catch_alls
 from kvclient._base.sources import Source, collected
 from kvclient._base.ttl import TTL
 from kvclient._calls import validation
@@ -22,6 +23,7 @@ from kvclient._calls.members import (
     next_page_size,
     writes_of,
 )
+from kvclient._calls.one_pass import one_pass
 from kvclient._calls.validation import Key
 from kvclient.errors import InvalidRequest
 from kvproto.formats.reasons import Reason
@@ -35,6 +37,8 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
     With a `Client` it is a `Sequence`. Calls that remove or replace single items need a majority of
     the key's replicas. Every call raises `WrongType` if the key has another type.
     """
+
+    _type_name = "list"
 
     def append(
         self, item: V, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
@@ -142,7 +146,8 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
             timeout,
         )
 
-    def pop(self, *, wait: float = 0, timeout: float | None = None) -> V:
+    @hide_catch_alls
+    def pop(self, *extra: Never, wait: float = 0, timeout: float | None = None) -> V:  # noqa: D417
         """Remove the item at the right end. No other caller gets it.
 
         Args:
@@ -159,6 +164,8 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
                 cluster's `pop_in_doubt` applies to it.
             KVError: Any other failure. Nothing was changed.
         """
+        if extra:
+            raise TypeError("pop() takes no position or count: use popleft() for the first item")
         return self._take("RPOP", wait=wait, timeout=timeout)
 
     def popleft(self, *, wait: float = 0, timeout: float | None = None) -> V:
@@ -267,7 +274,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
 
         Args:
             start: The first position, as in a slice.
-            stop: The position after the last, as in a slice. -1 is refused after a start.
+            stop: The position after the last, as in a slice. 0 and -1 are refused after a start.
             r: How many replicas must respond. With 1, the key can be read wherever it can be
                 changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
@@ -288,7 +295,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
 
         Args:
             start: The first position to keep, as in a slice.
-            stop: The position after the last, as in a slice. -1 is refused after a start.
+            stop: The position after the last, as in a slice. 0 and -1 are refused after a start.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
@@ -408,7 +415,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
         return int(self._read("LLEN", r=r, timeout=timeout))
 
     def __iter__(self) -> Iterator[V]:
-        return self._items(reverse=False)
+        return iter(self._items(reverse=False))
 
     @property
     def _has_other_encodings(self) -> bool:
@@ -428,6 +435,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
                     break
         return positions
 
+    @one_pass
     def _items(self, *, reverse: bool) -> Iterator[V]:
         for stored in self._stored_items(reverse=reverse, r=None, timeout=None):
             yield self._codec.value(self._key, stored)
@@ -461,7 +469,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
 
     def _item(self, reply: Any) -> V:
         if reply is None:
-            raise IndexError("pop from an empty list")
+            raise IndexError("pop from an empty list; wait= sets how long a pop waits")
         return self._codec.value(self._key, _stored_in(reply))
 
     def _encoded(self, item: V) -> tuple[bytes]:

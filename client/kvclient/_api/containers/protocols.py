@@ -28,7 +28,8 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Self, overload
 
 from kvclient._base.advice import AsyncHandleAdvice, refusal
 from kvclient._calls.async_one_pass import async_one_pass
-from kvclient._calls.members import K, V
+from kvclient._calls.members import Codec, K, V
+from kvclient._calls.one_pass import one_pass
 from kvclient._calls.validation import Key, require_several
 from kvclient.errors import Uncertain
 
@@ -50,9 +51,75 @@ class _Sized:
         return self.exists()
 
 
+def _converting(operator: Callable[[Any, Any], Any], accepted: type) -> Any:
+    """Return an operator of `Set` that first converts its other operand."""
+
+    def apply(self: _NameSet[Any], other: Any) -> Any:
+        if not isinstance(other, accepted):
+            return NotImplemented
+        return operator(self, self._operand(other))
+
+    return apply
+
+
+class _NameSet(Set[V]):
+    """A set whose operators agree with `in`, which takes a name as str or as bytes."""
+
+    _codec: Codec[Any, Any]
+
+    def _operand(self, other: Iterable[Any]) -> Set[Any]:
+        """Return the members of another operand in the form in which this set returns its own."""
+        require_several(other, "expected an iterable of members, such as another key's handle")
+        if isinstance(other, _NameSet) and other._codec.name is self._codec.name:  # noqa: SLF001
+            return other  # A large key need not be read.
+        return self._converted(other)
+
+    def _converted(self, members: Iterable[Any]) -> Set[Any]:
+        return set(map(self._codec.as_returned, members))
+
+    if not TYPE_CHECKING:
+        __and__ = __rand__ = _converting(Set.__and__, Iterable)
+        __or__ = __ror__ = _converting(Set.__or__, Iterable)
+        __xor__ = __rxor__ = _converting(Set.__xor__, Iterable)
+        __sub__ = _converting(Set.__sub__, Iterable)
+        __rsub__ = _converting(Set.__rsub__, Iterable)
+        __eq__ = _converting(Set.__eq__, Set)
+        __le__ = _converting(Set.__le__, Set)
+        __lt__ = _converting(Set.__lt__, Set)
+        __ge__ = _converting(Set.__ge__, Set)
+        __gt__ = _converting(Set.__gt__, Set)
+        __hash__ = None
+
+    def isdisjoint(self, other: Iterable[Any]) -> bool:
+        """Do as `set.isdisjoint`, with one read for each member of `other`.
+
+        Args:
+            other: An iterable of members.
+
+        Returns:
+            Whether the two have no member in common.
+
+        Raises:
+            KVError: A read failed.
+        """
+        return super().isdisjoint(self._operand(other))
+
+
+class _AsyncHandle(AsyncHandleAdvice):
+    """Refuses a comparison of the contents. Like a blocking handle, it is not hashable."""
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, list | deque | Set | Mapping):
+            raise TypeError("== cannot be awaited: read the members with `async for` first")
+        return NotImplemented
+
+    __hash__ = None  # type: ignore[assignment]
+
+
 class MappingAccess(_Sized, MutableMapping[K, V]):
     """Makes a hash or a sorted set a `MutableMapping`."""
 
+    _codec: Codec[Any, Any]
     put: Callable[..., bool]
     contains: Callable[..., bool]
     _remove: Callable[..., None]
@@ -75,13 +142,21 @@ class MappingAccess(_Sized, MutableMapping[K, V]):
         return isinstance(name, str | bytes) and self.contains(name)
 
     def __iter__(self) -> Iterator[K]:
-        return self._names(None)
+        return iter(self._names(None))
+
+    def __eq__(self, other: object) -> bool:
+        return self.copy() == self._operand(other) if isinstance(other, Mapping) else NotImplemented
+
+    __hash__ = None  # type: ignore[assignment]
+
+    def _operand(self, other: Mapping[Any, V]) -> dict[Any, V]:
+        return {self._codec.as_returned(name): value for name, value in other.items()}
 
     def __or__(self, other: Mapping[Any, V]) -> dict[Any, V]:
-        return self.copy() | dict(other.items())
+        return self.copy() | self._operand(other)
 
     def __ror__(self, other: Mapping[Any, V]) -> dict[Any, V]:
-        return dict(other.items()) | self.copy()
+        return self._operand(other) | self.copy()
 
     def __ior__(self, other: Mapping[Any, V]) -> Self:
         self.update(other)
@@ -139,7 +214,7 @@ class MappingAccess(_Sized, MutableMapping[K, V]):
         Raises:
             KVError: During iteration, if a page could not be read.
         """
-        return KeysView(_Reader(self, r))
+        return _Keys(_Reader(self, r))
 
     def items(self, *, r: int | None = None) -> ItemsView[K, V]:
         """Return a view of the pairs. `dict(x.items())` needs one request for each page of them.
@@ -177,6 +252,7 @@ class _Reader(Mapping[K, V]):
 
     def __init__(self, handle: Any, r: int | None) -> None:
         self._handle, self._r = handle, r
+        self.codec: Codec[Any, Any] = handle._codec  # noqa: SLF001
 
     def __repr__(self) -> str:
         return repr(self._handle)
@@ -200,33 +276,53 @@ class _Reader(Mapping[K, V]):
         return iter(self._handle._items(self._r))  # noqa: SLF001
 
 
-class _Items(ItemsView[K, V]):
-    _mapping: _Reader[K, V]
+class _Keys(_NameSet[K], KeysView[K]):
+    def __init__(self, reader: _Reader[K, Any]) -> None:
+        super().__init__(reader)
+        self._reader, self._codec = reader, reader.codec
+
+    def __iter__(self) -> Iterator[K]:
+        return iter(self._reader)
+
+
+class _Items(_NameSet[tuple[K, V]], ItemsView[K, V]):
+    def __init__(self, reader: _Reader[K, V]) -> None:
+        super().__init__(reader)
+        self._reader, self._codec = reader, reader.codec
+
+    def _converted(self, members: Iterable[Any]) -> Set[Any]:
+        name = self._codec.as_returned
+        pairs = ((name(x[0]), *x[1:]) if isinstance(x, tuple) and x else x for x in members)
+        # The values of a mapping need not be hashable.
+        return dict(pairs).items() if isinstance(members, ItemsView) else set(pairs)
 
     def __iter__(self) -> Iterator[tuple[K, V]]:
-        return self._mapping.pairs()
+        return self._reader.pairs()
 
 
 class _Values(ValuesView[V]):
     _mapping: _Reader[Any, V]
 
     def __iter__(self) -> Iterator[V]:
+        return iter(self._values())
+
+    @one_pass
+    def _values(self) -> Iterator[V]:
         return (value for _, value in self._mapping.pairs())
 
     def __contains__(self, value: object) -> bool:
         return any(each == value for each in self)
 
 
-class AsyncMappingAccess(AsyncHandleAdvice, Generic[K, V]):
+class AsyncMappingAccess(_AsyncHandle, Generic[K, V]):
     """Adds iteration to an async hash or sorted set."""
 
     _names: Callable[..., AsyncIterator[K]]
     _items: Callable[..., AsyncIterator[tuple[K, V]]]
 
     def __aiter__(self) -> AsyncIterator[K]:
-        return self._names(None)
+        return aiter(self._names(None))
 
-    @async_one_pass
     def keys(self, *, r: int | None = None) -> AsyncIterator[K]:
         """Iterate over the fields or members, one page at a time.
 
@@ -242,7 +338,6 @@ class AsyncMappingAccess(AsyncHandleAdvice, Generic[K, V]):
         """
         return self._names(r)
 
-    @async_one_pass
     def items(self, *, r: int | None = None) -> AsyncIterator[tuple[K, V]]:
         """Iterate over the pairs, one page at a time.
 
@@ -276,7 +371,7 @@ class AsyncMappingAccess(AsyncHandleAdvice, Generic[K, V]):
             yield value
 
 
-class SetAccess(_Sized, MutableSet[K]):
+class SetAccess(_Sized, _NameSet[K], MutableSet[K]):
     """Makes a set a `MutableSet`. Operators such as `|` and `&` return a built-in set."""
 
     contains: Callable[..., bool]
@@ -326,8 +421,8 @@ class SetAccess(_Sized, MutableSet[K]):
         Raises:
             KVError: A read or a write failed.
         """
-        kept = [_names(each) for each in others]
-        self.difference_update(x for x in self if not all(_as_bytes(x) in each for each in kept))
+        kept = [set(self._operand(each)) for each in others]
+        self.difference_update(x for x in self if not all(x in each for each in kept))
 
     def symmetric_difference_update(self, other: Iterable[Key]) -> None:
         """Remove the given members that the set has, and add the others. This is not atomic.
@@ -338,7 +433,7 @@ class SetAccess(_Sized, MutableSet[K]):
         Raises:
             KVError: A read or a write failed.
         """
-        given, present = _names(other), _names(self)
+        given, present = set(self._operand(other)), self.copy()
         self.difference_update(given & present)
         self.update(given - present)
 
@@ -354,7 +449,7 @@ class SetAccess(_Sized, MutableSet[K]):
         Raises:
             KVError: A page could not be read.
         """
-        return self.copy().union(*others)
+        return self.copy().union(*map(self._operand, others))
 
     def intersection(self, *others: Iterable[Any]) -> set[Any]:
         """Read all members, and do as `set.intersection`.
@@ -368,7 +463,7 @@ class SetAccess(_Sized, MutableSet[K]):
         Raises:
             KVError: A page could not be read.
         """
-        return self.copy().intersection(*others)
+        return self.copy().intersection(*map(self._operand, others))
 
     def difference(self, *others: Iterable[Any]) -> set[Any]:
         """Read all members, and do as `set.difference`.
@@ -382,7 +477,7 @@ class SetAccess(_Sized, MutableSet[K]):
         Raises:
             KVError: A page could not be read.
         """
-        return self.copy().difference(*others)
+        return self.copy().difference(*map(self._operand, others))
 
     def symmetric_difference(self, other: Iterable[Any]) -> set[Any]:
         """Read all members, and do as `set.symmetric_difference`.
@@ -396,7 +491,7 @@ class SetAccess(_Sized, MutableSet[K]):
         Raises:
             KVError: A page could not be read.
         """
-        return self.copy().symmetric_difference(other)
+        return self.copy().symmetric_difference(self._operand(other))
 
     def issubset(self, other: Iterable[Any]) -> bool:
         """Read all members, and do as `set.issubset`.
@@ -410,7 +505,7 @@ class SetAccess(_Sized, MutableSet[K]):
         Raises:
             KVError: A page could not be read.
         """
-        return self.copy().issubset(other)
+        return self.copy().issubset(self._operand(other))
 
     def issuperset(self, other: Iterable[Any]) -> bool:
         """Read all members, and do as `set.issuperset`.
@@ -424,20 +519,10 @@ class SetAccess(_Sized, MutableSet[K]):
         Raises:
             KVError: A page could not be read.
         """
-        return self.copy().issuperset(other)
+        return self.copy().issuperset(self._operand(other))
 
 
-def _names(members: Iterable[Any]) -> set[object]:
-    """Return members as bytes, because "a" and b"a" are the same member."""
-    require_several(members, "expected an iterable of members")
-    return set(map(_as_bytes, members))
-
-
-def _as_bytes(member: object) -> object:
-    return member.encode(errors="surrogatepass") if isinstance(member, str) else member
-
-
-class AsyncSetAccess(AsyncHandleAdvice, Generic[K]):
+class AsyncSetAccess(_AsyncHandle, Generic[K]):
     """The async counterpart of `SetAccess`, which only explains the operators."""
 
 
@@ -478,9 +563,10 @@ class SequenceAccess(_Sized, Sequence[V]):
             return self.get(index)
         if index.step not in (None, 1):
             return list(iter(self))[index]
-        if index.stop == -1:  # `range` refuses this as ambiguous, which a slice is not.
+        # After a start, `range` refuses -1 and 0 as ambiguous, which they are not in a slice.
+        if index.stop == -1:
             return self.range(index.start)[:-1]
-        return self.range(index.start, index.stop)
+        return self.range(None if index.stop == 0 else index.start, index.stop)
 
     def __setitem__(self, index: int, item: V) -> None:
         self.put(index, item)
@@ -489,7 +575,7 @@ class SequenceAccess(_Sized, Sequence[V]):
         return self.contains(item)
 
     def __reversed__(self) -> Iterator[V]:
-        return self._items(reverse=True)
+        return iter(self._items(reverse=True))
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, list | deque | SequenceAccess):
@@ -514,5 +600,5 @@ class SequenceAccess(_Sized, Sequence[V]):
         return self
 
 
-class AsyncSequenceAccess(AsyncHandleAdvice, Generic[V]):
+class AsyncSequenceAccess(_AsyncHandle, Generic[V]):
     """The async counterpart of `SequenceAccess`, which only explains the operators."""

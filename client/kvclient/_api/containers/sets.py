@@ -5,10 +5,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, Never
 
 from kvclient._api.containers.base import Container
 from kvclient._api.containers.protocols import EstimateAccess, SetAccess
+from kvclient._base.advice import hide_catch_alls
 from kvclient._base.sources import Source, collected
 from kvclient._base.ttl import TTL
 from kvclient._calls.commands import nothing, only_reply
@@ -25,8 +26,16 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
     particular order. Every call raises `WrongType` if the key has another type.
     """
 
-    def add(  # type: ignore[override,unused-ignore]
-        self, member: Key, *, ttl: TTL = None, keep_ttl: bool = False, timeout: float | None = None
+    _type_name = "set"
+
+    @hide_catch_alls
+    def add(  # type: ignore[override,unused-ignore]  # noqa: D417
+        self,
+        member: Key,
+        *extra: Never,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
     ) -> bool:
         """Add a member.
 
@@ -43,6 +52,8 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
+        if extra:
+            raise TypeError("add() takes one member: use update(members), and ttl= for a TTL")
         return self._write(
             "SADD", name_bytes(member), convert=bool, expiry=(ttl, keep_ttl), timeout=timeout
         )
@@ -237,7 +248,7 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
                 yield self._codec.name(member)
 
     def __iter__(self) -> Iterator[K]:
-        return self.members()
+        return iter(self.members())
 
 
 class RemoteHyperLogLog(Container[Any, Any], EstimateAccess):

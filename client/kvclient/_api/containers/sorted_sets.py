@@ -6,10 +6,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import Any, overload
+from typing import Any, Never, overload
 
 from kvclient._api.containers.base import Container
 from kvclient._api.containers.protocols import MISSING, MappingAccess
+from kvclient._base.advice import hide_catch_alls
 from kvclient._base.sources import Source, collected
 from kvclient._base.ttl import TTL
 from kvclient._calls.commands import Argument
@@ -34,6 +35,8 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
     bytes. Those with equal scores are ordered by their bytes. Every call raises `WrongType` if the
     key has another type.
     """
+
+    _type_name = "sorted set"
 
     @overload  # type: ignore[override,unused-ignore]
     def get(
@@ -120,7 +123,8 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
-            **named: Further members. Pass those named like another argument in `scores`.
+            **named: Further members. Pass those named like an option, also one of redis-py such as
+                `nx` or `gt`, in `scores`.
 
         Returns:
             How many of the members are new.
@@ -412,7 +416,8 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             raise KeyError(member)
         return int(rank)
 
-    def range(
+    @hide_catch_alls
+    def range(  # noqa: D417
         self,
         start: int | None = None,
         stop: int | None = None,
@@ -420,12 +425,13 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
         reverse: bool = False,
         r: int | None = None,
         timeout: float | None = None,
+        **unknown: Never,
     ) -> list[tuple[K, float]]:
         """Read up to 100,000 members by position. `range(0, 10, reverse=True)` is the top ten.
 
         Args:
             start: The first position, as in a slice.
-            stop: The position after the last, as in a slice. -1 is refused after a start.
+            stop: The position after the last, as in a slice. 0 and -1 are refused after a start.
             reverse: Count from the highest score.
             r: How many replicas must respond. With 1, the key can be read wherever it can be
                 changed, but the result may miss writes. Defaults to the keyspace's r.
@@ -437,6 +443,11 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
         Raises:
             KVError: The read failed.
         """
+        if unknown:
+            raise TypeError(
+                f"range() got an unexpected keyword argument {next(iter(unknown))!r}: it returns "
+                "members with scores, the highest first with reverse=True; between() takes scores"
+            )
         options = ("REV", "WITHSCORES") if reverse else ("WITHSCORES",)
         found = self._read("ZRANGE", *inclusive(start, stop), *options, r=r, timeout=timeout)
         return [(self._codec.name(member), float(score)) for member, score in found]
@@ -520,6 +531,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
     def _items(self, r: int | None) -> Iterator[tuple[K, float]]:
         return self.between(r=r)
 
+    @one_pass
     def _names(self, r: int | None) -> Iterator[K]:
         for member, _ in self.between(r=r):
             yield member
@@ -529,7 +541,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
 
     def _popped(self, reply: list[Any] | None) -> tuple[K, float]:
         if not reply:
-            raise KeyError("pop from an empty sorted set")
+            raise KeyError("pop from an empty sorted set; wait= sets how long a pop waits")
         return self._codec.name(reply[-2]), float(reply[-1])
 
 

@@ -15,6 +15,7 @@ from kvclient._calls.members import (
     writes_of,
 )
 from kvclient._calls.score_pages import ScorePages
+from kvclient.errors import InvalidRequest
 
 
 def sizes(members):
@@ -39,6 +40,10 @@ def test_an_iterator_is_read_one_group_at_a_time():
 def test_slices_select_the_same_items_as_in_python():
     items, bounds = list(range(4)), [None, -(10**30), *range(-6, 7), 10**30]
     for start, stop in product(bounds, bounds):
+        if start is not None and stop in (0, -1):
+            with pytest.raises(InvalidRequest):
+                inclusive(start, stop)
+            continue
         first, last = (each + len(items) if each < 0 else each for each in inclusive(start, stop))
         assert [each for each in items if first <= each <= last] == items[start:stop]
 
