@@ -72,11 +72,11 @@ def codec_of(values: Format[V]) -> Codec[str, V]:
     return Codec(decode_key, values)
 
 
-def name_bytes(name: Key) -> bytes:
+def name_bytes(name: object) -> bytes:
     """Validate a field or a member, which may be empty, and return it as bytes."""
     if not isinstance(name, (str, bytes)):
-        advice = ": use a sorted set's range(start, stop)" if isinstance(name, slice) else ""
         kind = type(name).__name__
+        advice = ": use a sorted set's range(start, stop)" if isinstance(name, slice) else ""
         raise TypeError(f"a field or member must be str or bytes, got {kind}{advice}")
     return argument_bytes(name)
 

@@ -51,7 +51,7 @@ class _Sized:
         return self.exists()
 
 
-def _converting(operator: Callable[[Any, Any], Any], accepted: type) -> Any:
+def _converting(operator: Callable[[Any, Any], Any], accepted: Any) -> Any:
     """Return an operator of `Set` that first converts its other operand."""
 
     def apply(self: _NameSet[Any], other: Any) -> Any:
