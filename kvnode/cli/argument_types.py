@@ -18,6 +18,7 @@ from datetime import UTC, tzinfo
 from kvnode.cli.errors import nearest
 from kvproto.formats.expiry import is_unix_time
 from kvproto.text.address import read_address
+from kvproto.text.habits import is_key_pattern, wildcard_position
 from kvproto.text.url import ClusterURL, read_url
 
 Parser = argparse.ArgumentParser
@@ -68,15 +69,24 @@ def key(text: str) -> bytes:
 
 
 def prefix(text: str) -> bytes:
-    r"""Parse a prefix that selects keys. It is no pattern, so a final `*` is written `\*`."""
-    if text.endswith("\\*"):
-        return key(text[:-2] + "*")
-    if text.endswith("*"):
+    r"""Parse a prefix that selects keys. It is no pattern, and `\*` stands for a literal `*`."""
+    if wildcard_position(text.replace("\\*", "_")) is not None:
         raise argparse.ArgumentTypeError(
-            f"{text!r} looks like a pattern, but a prefix is literal: leave out the *, or write "
-            f"'{text[:-1]}\\*' if it is a part of the keys"
+            f"{text!r} looks like a pattern, but a prefix is literal: end it before the *, or "
+            "write \\* in quotes if the * is a part of the keys"
         )
-    return key(text)
+    return key(text.replace("\\*", "*"))
+
+
+def key_to_delete(text: str) -> bytes:
+    r"""Parse the key of a delete. It is no pattern, and `\*` stands for a literal `*`."""
+    if is_key_pattern(text):
+        raise argparse.ArgumentTypeError(
+            f"{text!r} looks like a pattern, but a delete takes one key: pipe `kvnode keys PREFIX "
+            f"-0` into `xargs -0 -n 1 kvnode delete --`, or write '{text[:-1]}\\*' if the * is a "
+            "part of the key"
+        )
+    return key(text.replace("\\*", "*"))
 
 
 def address(text: str) -> str:

@@ -80,6 +80,18 @@ HINTS = {
     "wipe": "write `kvnode fault wipe ID`",
     "heal": "write `kvnode fault heal`",
     "fault kill": "write `kvnode kill ID`",
+    "expire": "write `kvnode touch K --ttl SECONDS`",
+    "persist": "write `kvnode touch K --ttl never`",
+    "exists": "write `kvnode ttl K`, which fails if the key is absent",
+    "setex": "write `kvnode put K V --ttl SECONDS`",
+    "setnx": "write `kvnode put K V --if-absent`",
+    "incrby": "write `kvnode incr K BY`",
+    "decr": "write `kvnode incr K -1`",
+    "unlink": "write `kvnode delete K`",
+    "dbsize": "write `kvnode count`",
+    "type": "write `kvnode keys PREFIX --types`",
+    "ping": "write `kvnode status`",
+    "info": "write `kvnode status`",
 }
 """What to write in place of commands that users expect, but that do not exist."""
 

@@ -7,6 +7,7 @@ for these imports.
 from __future__ import annotations
 
 import importlib
+import os
 import shlex
 import sys
 
@@ -98,7 +99,13 @@ def _command(name: str) -> Command:
             f"unknown option {option_name(name)}{suggestion}; options go after the command "
             "(see `kvnode --help`)"
         )
-    raise UsageError(f"unknown command {name!r}{nearest(name, COMMANDS)} (see `kvnode --help`)")
+    from kvnode.redis.commands import catalog  # noqa: F401, PLC0415 (slow; it fills the table)
+    from kvnode.redis.execution import table  # noqa: PLC0415
+
+    # The command whose name is closest to that of a Redis command does something else.
+    is_redis = os.fsencode(name).upper() in table.COMMANDS | table.SUBCOMMANDS
+    advice = ": send it with a Redis client" if is_redis else nearest(name, COMMANDS)
+    raise UsageError(f"unknown command {name!r}{advice} (see `kvnode --help`)")
 
 
 def _call(command: Command, name: str, words: list[str]) -> int:

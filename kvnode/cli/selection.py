@@ -35,7 +35,7 @@ def select_cluster(arguments: Arguments, *, is_read_only: bool) -> None:
         if url.keyspace and isinstance(arguments.keyspace, DefaultText):
             arguments.keyspace = url.keyspace
         if url.timeout and isinstance(given.get("timeout"), DefaultTimeout):
-            arguments.timeout = url.timeout
+            arguments.timeout, arguments.is_url_timeout = url.timeout, True
         if url.consistency and given.get("consistency") is None:
             arguments.consistency = DefaultText(url.consistency)
 

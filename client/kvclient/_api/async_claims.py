@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from kvclient._api.async_keys import AsyncKeys
-from kvclient._base.ttl import ExpiresAt
+from kvclient._base.ttl import exact_expiry
 from kvclient._calls import conditions, validation
 from kvclient._calls.claim_cursors import WINDOW_BYTES, ClaimCursor, Item
 from kvclient._calls.cleanups import giving_back, has_begun
@@ -136,7 +136,7 @@ class AsyncClaims(AsyncKeys):
         with giving_back(self._name, delete.key), suppress(ConditionFailed):
             if await self._connection.call(partial(has_begun, delete), None, name="claim"):
                 await self._resume(delete, conditions.version_of, None)
-                await self.put_if(key, value, absent=True, ttl=ExpiresAt(expires_ms))
+                await self.put_if(key, value, absent=True, ttl=exact_expiry(expires_ms))
 
     async def _remove(
         self,

@@ -10,8 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
+from typing import Never
 
 from kvclient._api.async_lease import AsyncLease
+from kvclient._base.advice import hide_catch_alls, wrong_call
 from kvclient._base.key_names import Name
 from kvclient._base.ttl import TTL
 from kvclient._calls import conditions, validation
@@ -172,7 +174,8 @@ class AsyncConditional(KeyspaceView[AsyncConnection]):
         operation = conditions.add_one(self._name, self._full_name(key))
         return await self._write_conditionally(operation, conditions.number_of, timeout)
 
-    def lock(
+    @hide_catch_alls
+    def lock(  # noqa: D417 -- the catch-all parameter is hidden
         self,
         key: Key,
         ttl: float | timedelta = 10,
@@ -181,6 +184,7 @@ class AsyncConditional(KeyspaceView[AsyncConnection]):
         renew: bool = True,
         ticket: str | None = None,
         timeout: float | None = None,
+        **unknown: Never,
     ) -> AsyncLease:
         """Return a lease on a lock, to be used as `async with db.lock(key) as lease`.
 
@@ -206,6 +210,8 @@ class AsyncConditional(KeyspaceView[AsyncConnection]):
         Raises:
             InvalidRequest: An argument is invalid.
         """
+        if unknown:
+            raise wrong_call("lock", unknown)
         return AsyncLease(
             self._connection,
             self._name,

@@ -36,8 +36,8 @@ class AsyncExpiry(KeyspaceView[AsyncConnection]):
     async def touch(
         self,
         key: Key,
-        *,
         ttl: TTL = None,
+        *,
         w: int | None = None,
         consistency: str | None = None,
         timeout: float | None = None,

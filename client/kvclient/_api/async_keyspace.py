@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from typing import Any
+from typing import Any, Never
 
 from kvclient._api.async_collection import AsyncCollection, AsyncTypedCollection
 from kvclient._api.async_commands import AsyncCommands
@@ -13,6 +13,7 @@ from kvclient._api.async_keys import AsyncKeys
 from kvclient._api.async_typed import AsyncTypedKeys
 from kvclient._api.containers.async_handles import AsyncHandles
 from kvclient._api.mixins import AsyncRawAccess
+from kvclient._base.advice import hide_catch_alls, wrong_call
 from kvclient._calls import validation
 from kvclient._calls.async_feed_reader import read_page
 from kvclient._calls.async_scan_iterators import AsyncListing
@@ -117,7 +118,8 @@ class AsyncKeyspace(
         """
         return AsyncTypedKeyspace(self, codec_format(dumps, loads))
 
-    def keys(
+    @hide_catch_alls
+    def keys(  # noqa: D417 -- the catch-all parameter is hidden
         self,
         prefix: Key = b"",
         *,
@@ -125,6 +127,7 @@ class AsyncKeyspace(
         r: int | None = None,
         consistency: str | None = None,
         timeout: float | None = None,
+        **unknown: Never,
     ) -> AsyncListing[bytes]:
         """List the keys, in no particular order: `async for key in db.keys()`.
 
@@ -142,6 +145,8 @@ class AsyncKeyspace(
             InvalidRequest: An argument or the cursor is invalid.
             KVError: During iteration, if a page could not be read.
         """
+        if unknown:
+            raise wrong_call("keys", unknown)
         request = validation.listing(
             self._name, pb.LIST_KEYS, r, consistency=consistency, prefix=prefix
         )
@@ -363,7 +368,8 @@ class AsyncTypedKeyspace(AsyncTypedKeys[T], AsyncHandles[str, T], AsyncFeed[str,
         """
         return AsyncTypedCollection(self.raw.collection(key), self._format)
 
-    def keys(
+    @hide_catch_alls
+    def keys(  # noqa: D417 -- the catch-all parameter is hidden
         self,
         prefix: Key = b"",
         *,
@@ -371,6 +377,7 @@ class AsyncTypedKeyspace(AsyncTypedKeys[T], AsyncHandles[str, T], AsyncFeed[str,
         r: int | None = None,
         consistency: str | None = None,
         timeout: float | None = None,
+        **unknown: Never,
     ) -> AsyncListing[str]:
         """List the keys, in no particular order.
 
@@ -388,6 +395,8 @@ class AsyncTypedKeyspace(AsyncTypedKeys[T], AsyncHandles[str, T], AsyncFeed[str,
             DecodeError: During iteration, if a key is not UTF-8. The listing can be continued.
             KVError: During iteration, if a page could not be read.
         """
+        if unknown:
+            raise wrong_call("keys", unknown)
         listing = self.raw.keys(
             prefix, cursor=cursor, r=r, consistency=consistency, timeout=timeout
         )

@@ -32,9 +32,10 @@ from contextvars import ContextVar
 from datetime import timedelta
 from functools import partial
 from types import TracebackType
-from typing import Self
+from typing import Never, Self
 
 from kvclient._base import observers
+from kvclient._base.advice import AsyncBlockAdvice, hide_catch_alls, wrong_call
 from kvclient._base.background import AsyncRepeater, async_guard_forks, async_sleep
 from kvclient._base.key_names import Name, describe
 from kvclient._base.randomness import RANDOM
@@ -104,7 +105,7 @@ async def _call_if_alive(
     return None if step is None else await step()
 
 
-class AsyncLease:
+class AsyncLease(AsyncBlockAdvice):
     """One use of a lock. Get it from `lock`, and take the lock with `async with` or `acquire`.
 
     A lease can end without its holder's knowledge, for example while the process is paused. Pass
@@ -221,7 +222,8 @@ class AsyncLease:
 
     # ---- taking the lock ----
 
-    async def acquire(self) -> Self:
+    @hide_catch_alls
+    async def acquire(self, *extra: Never, **unknown: Never) -> Self:
         """Take the lock, and wait for it if necessary. Entering a `with` block calls this.
 
         Returns:
@@ -235,6 +237,8 @@ class AsyncLease:
             KVError: Any other failure. Temporary ones are retried until the wait runs out.
             RuntimeError: This lease was used before, or the client is closed.
         """
+        if extra or unknown:
+            raise wrong_call("acquire", unknown)
         if self._is_used:
             raise RuntimeError("a lease can be acquired only once: call lock() again")
         if self._renews and not self._is_in_block:

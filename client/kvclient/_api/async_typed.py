@@ -17,7 +17,7 @@ from typing import Any, Never, overload
 
 from kvclient._api.async_keys import AsyncKeys
 from kvclient._api.mixins import AsyncTypedItemAccess
-from kvclient._base.advice import explain_missing, hide_catch_alls, wrong_put
+from kvclient._base.advice import explain_missing, hide_catch_alls, wrong_call
 from kvclient._base.background import AsyncCompute, AsyncModifier
 from kvclient._base.sources import AsyncSource, async_collected, async_converted
 from kvclient._base.ttl import TTL
@@ -117,11 +117,12 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
             )
         return self._format.decode_found(key, stored, default)
 
-    async def get_or_set(
+    @hide_catch_alls
+    async def get_or_set(  # noqa: D417 -- the catch-all parameter is hidden
         self,
         key: Key,
         compute: AsyncCompute[T],
-        *,
+        *extra: Never,
         ttl: TTL = None,
         lease: float | timedelta = 5,
         wait: float | timedelta = 30,
@@ -148,6 +149,8 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
                 async function. Nothing was stored.
             KVError: As for the keyspace's `get_or_set`.
         """
+        if extra:
+            raise wrong_call("get_or_set")
         return await self._raw._get_or_set(  # noqa: SLF001 -- its own view
             self._format, key, compute, ttl=ttl, lease=lease, wait=wait, timeout=timeout
         )
@@ -190,7 +193,7 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
             KVError: Any other failure. Nothing was written.
         """
         if extra or unknown:
-            raise wrong_put(unknown)
+            raise wrong_call("put", unknown)
         stored = self._format.encode(value)
         return await self._raw.put(
             key,
@@ -241,6 +244,7 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
             self._format, key, change, ttl=ttl, keep_ttl=keep_ttl, timeout=timeout
         )
 
+    @explain_missing("change")
     @explain_missing("merge")
     async def update(
         self,
@@ -290,6 +294,8 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
                 `resolve` completes it without calling `change` again.
             KVError: Any other failure. Nothing was written.
         """
+        if not callable(change):
+            raise wrong_call("update")
         update = partial(
             self._raw.update,
             key,

@@ -15,9 +15,10 @@ Invariants:
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import Any, cast
+from typing import Any, Never, cast
 
 from kvclient._api.cache_miss import CacheMiss
+from kvclient._base.advice import hide_catch_alls, wrong_call
 from kvclient._base.background import (
     Compute,
     require_compute,
@@ -43,11 +44,12 @@ _POLL_S = 0.01, 0.25
 class Caching(KeyspaceView[Connection]):
     """The method `get_or_set` of keyspaces and collections."""
 
-    def get_or_set(
+    @hide_catch_alls
+    def get_or_set(  # noqa: D417 -- the catch-all parameter is hidden
         self,
         key: Key,
         compute: Compute[Value],
-        *,
+        *extra: Never,
         ttl: TTL = None,
         lease: float | timedelta = 5,
         wait: float | timedelta = 30,
@@ -77,12 +79,15 @@ class Caching(KeyspaceView[Connection]):
 
         Raises:
             TypeError: `compute` returned something other than bytes, or needs the asyncio client.
-            InvalidRequest: An argument is invalid.
+            InvalidRequest: An argument is invalid, such as a `timeout` of 300 s or more without a
+                `ttl`.
             PermissionDenied: The user may not read the key.
             WrongType: The key is a hash, a list or another data type.
             MultipleValues: The key has siblings, in a keyspace with `resolve = "siblings"`.
             KVError: Any other lasting failure of the read, such as an unknown keyspace.
         """
+        if extra:
+            raise wrong_call("get_or_set")
         value: Any = self._get_or_set(
             BYTES, key, compute, ttl=ttl, lease=lease, wait=wait, timeout=timeout
         )
@@ -106,6 +111,8 @@ class Caching(KeyspaceView[Connection]):
         """
         validation.require_callable("compute", compute)
         require_compute(compute)
+        if timeout is not None and ttl is None:
+            validation.refuse_timeout_as_ttl(timeout)
         ttl_ms = validation.ttl_milliseconds(ttl)
         try:
             lease_s = conditions.lease_seconds(lease)

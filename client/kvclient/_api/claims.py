@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from kvclient._api.keys import Keys
-from kvclient._base.ttl import ExpiresAt
+from kvclient._base.ttl import exact_expiry
 from kvclient._calls import conditions, validation
 from kvclient._calls.claim_cursors import WINDOW_BYTES, ClaimCursor, Item
 from kvclient._calls.cleanups import giving_back, has_begun
@@ -135,7 +135,7 @@ class Claims(Keys):
         with giving_back(self._name, delete.key), suppress(ConditionFailed):
             if self._connection.call(partial(has_begun, delete), None, name="claim"):
                 self._resume(delete, conditions.version_of, None)
-                self.put_if(key, value, absent=True, ttl=ExpiresAt(expires_ms))
+                self.put_if(key, value, absent=True, ttl=exact_expiry(expires_ms))
 
     def _remove(
         self,

@@ -11,8 +11,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
+from typing import Never
 
 from kvclient._api.lease import Lease
+from kvclient._base.advice import hide_catch_alls, wrong_call
 from kvclient._base.key_names import Name
 from kvclient._base.ttl import TTL
 from kvclient._calls import conditions, validation
@@ -173,7 +175,8 @@ class Conditional(KeyspaceView[Connection]):
         operation = conditions.add_one(self._name, self._full_name(key))
         return self._write_conditionally(operation, conditions.number_of, timeout)
 
-    def lock(
+    @hide_catch_alls
+    def lock(  # noqa: D417 -- the catch-all parameter is hidden
         self,
         key: Key,
         ttl: float | timedelta = 10,
@@ -182,6 +185,7 @@ class Conditional(KeyspaceView[Connection]):
         renew: bool = True,
         ticket: str | None = None,
         timeout: float | None = None,
+        **unknown: Never,
     ) -> Lease:
         """Return a lease on a lock, to be used as `with db.lock(key) as lease`.
 
@@ -207,6 +211,8 @@ class Conditional(KeyspaceView[Connection]):
         Raises:
             InvalidRequest: An argument is invalid.
         """
+        if unknown:
+            raise wrong_call("lock", unknown)
         return Lease(
             self._connection,
             self._name,

@@ -37,8 +37,8 @@ class Expiry(KeyspaceView[Connection]):
     def touch(
         self,
         key: Key,
-        *,
         ttl: TTL = None,
+        *,
         w: int | None = None,
         consistency: str | None = None,
         timeout: float | None = None,

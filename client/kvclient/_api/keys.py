@@ -16,7 +16,7 @@ from kvclient._api.expiry import Expiry
 from kvclient._api.mixins import ItemAccess
 from kvclient._api.modification import Modifying
 from kvclient._api.update_queue import UpdateTurn
-from kvclient._base.advice import explain_missing, hide_catch_alls, wrong_put
+from kvclient._base.advice import explain_missing, hide_catch_alls, wrong_call
 from kvclient._base.key_names import describe
 from kvclient._base.sources import Source, chunks
 from kvclient._base.ttl import TTL
@@ -228,11 +228,15 @@ class Keys(Caching, Modifying, Counters, Expiry, ItemAccess):
             The write's context and timestamp, and the nodes that acknowledged it.
 
         Raises:
+            InvalidRequest: An argument is invalid, such as a `timeout` of 300 s or more without a
+                `ttl`.
             Uncertain: The write may have been applied. The error's `resolve` completes it.
             KVError: Any other failure. Nothing was written.
         """
         if extra or unknown:
-            raise wrong_put(unknown)
+            raise wrong_call("put", unknown)
+        if timeout is not None and ttl is None:
+            validation.refuse_timeout_as_ttl(timeout)
         operation = validation.put(
             self._name,
             key,
@@ -250,10 +254,11 @@ class Keys(Caching, Modifying, Counters, Expiry, ItemAccess):
             self._connection.finish(operation, timeout, self._session)
         return self._connection.write_result(self._session, operation)
 
-    def delete(
+    @hide_catch_alls
+    def delete(  # noqa: D417 -- the catch-all parameter is hidden
         self,
         key: Key,
-        *,
+        *extra: Never,
         context: bytes | None = None,
         w: int | None = None,
         consistency: str | None = None,
@@ -275,11 +280,15 @@ class Keys(Caching, Modifying, Counters, Expiry, ItemAccess):
             not say whether the key existed, so testing its truth raises TypeError.
 
         Raises:
+            InvalidRequest: The key is a str that looks like a pattern: `*`, or one that ends in
+                `:*` or `/*`. Pass such a key as bytes, or as a listing has returned it.
             WrongType: No such key exists, but a collection of that name has entries. They stay: use
                 `collection(name).clear()`.
             Uncertain: The delete may have been applied. The error's `resolve` completes it.
             KVError: Any other failure. Nothing was deleted.
         """
+        if extra:
+            raise wrong_call("delete")
         operation = validation.delete(
             self._name,
             key,
@@ -291,6 +300,7 @@ class Keys(Caching, Modifying, Counters, Expiry, ItemAccess):
         self._connection.finish(operation, timeout, self._session)
         return self._connection.write_result(self._session, operation)
 
+    @explain_missing("change")
     @explain_missing("merge")
     def update(
         self,
@@ -338,6 +348,8 @@ class Keys(Caching, Modifying, Counters, Expiry, ItemAccess):
             TypeError: `change` or `merge` returned None for a value, or returned a coroutine.
             KVError: Any other failure. Nothing was written.
         """
+        if not callable(change):
+            raise wrong_call("update")
         steps = updated(
             self._name,
             key,
@@ -419,8 +431,9 @@ class Keys(Caching, Modifying, Counters, Expiry, ItemAccess):
                 Uncertain can be resolved. A key that does not exist, but names a collection with
                 entries, has a WrongType. The entries stay: use `collection(name).clear()`.
             TypeError: `keys` is a single key, or contains something that is not a key.
-            InvalidRequest: A key is empty or too long, or `w` is out of range. After this error or
-                a TypeError nothing was deleted, except earlier keys of an iterator.
+            InvalidRequest: A key is empty, too long or a pattern, as for `delete`, or `w` is out of
+                range. After this error or a TypeError nothing was deleted, except earlier keys of
+                an iterator.
         """
         deletes = partial(validation.deletes, self._name, w=w, consistency=consistency)
         convert = partial(self._connection.write_result, self._session)
@@ -602,8 +615,9 @@ class Keys(Caching, Modifying, Counters, Expiry, ItemAccess):
 def _typed_key(key: bytes) -> WrongType:
     error = WrongType(
         f"{describe(key)} is a typed key, such as a hash, so it has no single value to list: list "
-        "key_types(), and read each key with the calls for its type, or copy keys of every type "
-        "with `kvnode export` and `kvnode import`. The listing can be continued with the next key"
+        "db.key_types(), or view.raw.key_types(), and read each key with the calls for its type, "
+        "or copy keys of every type with `kvnode export` and `kvnode import`. The listing can be "
+        "continued with the next key"
     )
     error.key = key
     return error

@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, Never
 
 from kvclient._api.collection import Collection, TypedCollection
 from kvclient._api.commands import Commands
@@ -14,6 +14,7 @@ from kvclient._api.feed import Feed
 from kvclient._api.keys import Keys
 from kvclient._api.mixins import RawAccess
 from kvclient._api.typed import TypedKeys
+from kvclient._base.advice import hide_catch_alls, wrong_call
 from kvclient._calls import validation
 from kvclient._calls.entry_position import EntryPosition
 from kvclient._calls.feed_reader import read_page
@@ -116,7 +117,8 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAcc
         """
         return TypedKeyspace(self, codec_format(dumps, loads))
 
-    def keys(
+    @hide_catch_alls
+    def keys(  # noqa: D417 -- the catch-all parameter is hidden
         self,
         prefix: Key = b"",
         *,
@@ -124,6 +126,7 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAcc
         r: int | None = None,
         consistency: str | None = None,
         timeout: float | None = None,
+        **unknown: Never,
     ) -> Listing[bytes]:
         """List the keys, in no particular order: `for key in db.keys()`.
 
@@ -141,6 +144,8 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAcc
             InvalidRequest: An argument or the cursor is invalid.
             KVError: During iteration, if a page could not be read.
         """
+        if unknown:
+            raise wrong_call("keys", unknown)
         request = validation.listing(
             self._name, pb.LIST_KEYS, r, consistency=consistency, prefix=prefix
         )
@@ -362,7 +367,8 @@ class TypedKeyspace(TypedKeys[T], Handles[str, T], Feed[str, T]):
         """
         return TypedCollection(self.raw.collection(key), self._format)
 
-    def keys(
+    @hide_catch_alls
+    def keys(  # noqa: D417 -- the catch-all parameter is hidden
         self,
         prefix: Key = b"",
         *,
@@ -370,6 +376,7 @@ class TypedKeyspace(TypedKeys[T], Handles[str, T], Feed[str, T]):
         r: int | None = None,
         consistency: str | None = None,
         timeout: float | None = None,
+        **unknown: Never,
     ) -> Listing[str]:
         """List the keys, in no particular order.
 
@@ -387,6 +394,8 @@ class TypedKeyspace(TypedKeys[T], Handles[str, T], Feed[str, T]):
             DecodeError: During iteration, if a key is not UTF-8. The listing can be continued.
             KVError: During iteration, if a page could not be read.
         """
+        if unknown:
+            raise wrong_call("keys", unknown)
         listing = self.raw.keys(
             prefix, cursor=cursor, r=r, consistency=consistency, timeout=timeout
         )

@@ -18,7 +18,7 @@ from typing import Any, Never, overload
 
 from kvclient._api.keys import Keys
 from kvclient._api.mixins import TypedItemAccess
-from kvclient._base.advice import explain_missing, hide_catch_alls, wrong_put
+from kvclient._base.advice import explain_missing, hide_catch_alls, wrong_call
 from kvclient._base.background import Compute, Modifier
 from kvclient._base.sources import Source, collected, converted
 from kvclient._base.ttl import TTL
@@ -118,11 +118,12 @@ class TypedKeys(TypedItemAccess[T]):
             )
         return self._format.decode_found(key, stored, default)
 
-    def get_or_set(
+    @hide_catch_alls
+    def get_or_set(  # noqa: D417 -- the catch-all parameter is hidden
         self,
         key: Key,
         compute: Compute[T],
-        *,
+        *extra: Never,
         ttl: TTL = None,
         lease: float | timedelta = 5,
         wait: float | timedelta = 30,
@@ -149,6 +150,8 @@ class TypedKeys(TypedItemAccess[T]):
                 function. Nothing was stored.
             KVError: As for the keyspace's `get_or_set`.
         """
+        if extra:
+            raise wrong_call("get_or_set")
         return self._raw._get_or_set(  # noqa: SLF001 -- its own view
             self._format, key, compute, ttl=ttl, lease=lease, wait=wait, timeout=timeout
         )
@@ -191,7 +194,7 @@ class TypedKeys(TypedItemAccess[T]):
             KVError: Any other failure. Nothing was written.
         """
         if extra or unknown:
-            raise wrong_put(unknown)
+            raise wrong_call("put", unknown)
         stored = self._format.encode(value)
         return self._raw.put(
             key,
@@ -242,6 +245,7 @@ class TypedKeys(TypedItemAccess[T]):
             self._format, key, change, ttl=ttl, keep_ttl=keep_ttl, timeout=timeout
         )
 
+    @explain_missing("change")
     @explain_missing("merge")
     def update(
         self,
@@ -291,6 +295,8 @@ class TypedKeys(TypedItemAccess[T]):
                 `resolve` completes it without calling `change` again.
             KVError: Any other failure. Nothing was written.
         """
+        if not callable(change):
+            raise wrong_call("update")
         update = partial(
             self._raw.update,
             key,

@@ -7,7 +7,7 @@ none of the special methods, so they still report each of these mistakes.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import is_dataclass
 from functools import wraps
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
@@ -15,16 +15,19 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
 _INSTEAD = {
-    "setex psetex put_item put_object": "put(key, value, ttl=seconds)",
-    "setnx add setdefault": "put_if(key, value, absent=True), or get_or_set(key, compute)",
-    "get_item get_object": "get(key)",
-    "remove unlink delete_item delete_object": "delete(key), which returns no value",
+    "setex psetex put_item put_object aput aset": "put(key, value, ttl=seconds)",
+    "setnx add setdefault put_if_absent": (
+        "put_if(key, value, absent=True), or get_or_set(key, compute)"
+    ),
+    "get_item get_object aget": "get(key)",
+    "remove unlink delete_item delete_object adelete": "delete(key), which returns no value",
+    "delete_prefix delete_pattern": "delete_many(db.keys(prefix=...))",
     "pop getdel": "get_latest(key), and then delete_if(key, version=...), which one caller wins",
     "transaction update_item getset cas compare_and_set": "modify(key, function)",
     "mget batch_get_item": "get_many(keys)",
     "mset set_many batch_writer batch_write_item": "put_many({key: value})",
     "pipeline": "put_many(items), get_many(keys) or run_commands(commands)",
-    "exists has_key contains": "ttl(key), which returns None for an absent key",
+    "exists has_key contains": "`key in db`, or with asyncio `await db.ttl(key) is not None`",
     "expire pexpire expireat persist": "touch(key, ttl=seconds), with math.inf for no expiry",
     "pttl": "ttl(key), which returns seconds",
     "incrby decrby increment": "incr(key, by) or decr(key, by)",
@@ -40,14 +43,32 @@ _INSTEAD = {
     "execute_command": "run_commands([(name, *arguments)])",
     "aclose": "close()",
 }
-_PUT_OPTIONS = {
-    "ex px expire expires": "ttl=, in seconds",
-    "exat pxat": "ttl=kvclient.ExpiresAt(a datetime or milliseconds)",
-    "keepttl": "keep_ttl=True",
-    "nx absent": "put_if(key, value, absent=True)",
-    "xx present": "put_if(key, value, present=True)",
-    "version equals": "put_if() with that condition",
+_OPTIONS = {
+    "put": {
+        "ex px expire expires": "ttl=, in seconds",
+        "exat pxat": "ttl=kvclient.ExpiresAt(a datetime or milliseconds)",
+        "keepttl": "keep_ttl=True",
+        "nx absent": "put_if(key, value, absent=True)",
+        "xx present": "put_if(key, value, present=True)",
+        "version equals": "put_if() with that condition",
+    },
+    "keys": {"pattern match": "prefix=, which is literal and needs no *"},
+    "lock": {"blocking blocking_timeout": "wait=seconds, with 0 for a single attempt"},
+    "acquire": {
+        "blocking blocking_timeout timeout wait": (
+            "lock(key, wait=seconds), with 0 for a single attempt, and catch LockTimeout"
+        )
+    },
 }
+"""For each method, the keyword arguments that it lacks, and what to use instead."""
+_ARGUMENTS = {
+    "put": "a key and a value: pass a TTL as ttl=seconds",
+    "get_or_set": "a key and a function: pass a TTL as ttl=seconds",
+    "delete": "one key: use delete_many(keys) for several",
+    "update": "a key and a function: use put_many({key: value}) to store several values",
+    "acquire": "no arguments: use lock(key, wait=0) for a single attempt, and catch LockTimeout",
+}
+"""For each method, the positional arguments that it takes, and what to use for others."""
 
 
 def _look_up(table: Mapping[str, str], name: str) -> str:
@@ -86,14 +107,18 @@ def refuse_lone_bound(method: FunctionT) -> FunctionT:
 
 
 def explain_missing(name: str) -> Callable[[FunctionT], FunctionT]:
-    """Let a method receive None if a required keyword argument is missing, so that it can explain.
+    """Let a method receive None if a required argument is missing, so that it can explain.
 
-    Type checkers, help() and the manual still show the argument as required.
+    It must be a keyword argument or the last positional one. Type checkers, help() and the manual
+    still show it as required.
     """
 
     def decorate(function: FunctionT) -> FunctionT:
-        vars(function)["__signature__"] = inspect.signature(function)
-        function.__kwdefaults__ = {**(function.__kwdefaults__ or {}), name: None}
+        found = vars(function)["__signature__"] = inspect.signature(function)
+        if found.parameters[name].kind is inspect.Parameter.KEYWORD_ONLY:
+            function.__kwdefaults__ = {**(function.__kwdefaults__ or {}), name: None}
+        else:
+            function.__defaults__ = (None,)
         return function
 
     return decorate
@@ -111,13 +136,13 @@ def hide_catch_alls(function: FunctionT) -> FunctionT:
     return function
 
 
-def wrong_put(options: Mapping[str, object]) -> TypeError:
-    """Return the error for a `put` with unknown options, or else with a third argument."""
-    if not options:
-        return TypeError("put() takes a key and a value: pass a TTL as ttl=seconds")
-    name = next(iter(options))
-    message = f"put() got an unexpected keyword argument {name!r}"
-    advice = _look_up(_PUT_OPTIONS, name)
+def wrong_call(method: str, options: Iterable[str] = ()) -> TypeError:
+    """Return the error for a call with unknown options, or else with wrong positional arguments."""
+    name = next(iter(options), None)
+    if name is None:
+        return TypeError(f"{method}() takes {_ARGUMENTS[method]}")
+    message = f"{method}() got an unexpected keyword argument {name!r}"
+    advice = _look_up(_OPTIONS[method], name)
     return TypeError(f"{message}: use {advice}" if advice else message)
 
 
@@ -137,7 +162,11 @@ def wrong_value(value: object) -> TypeError:
 
 def wrong_key(key: object) -> TypeError:
     """Return the error for a key that is neither str nor bytes."""
-    advice = ": `await` the call that returns it" if inspect.isawaitable(key) else ""
+    advice = ""
+    if inspect.isawaitable(key):
+        advice = ": `await` the call that returns it"
+    elif isinstance(key, Iterable) and not isinstance(key, Mapping | bytearray | memoryview):
+        advice = ": for several keys, use get_many(keys) or delete_many(keys)"
     return TypeError(f"key must be str or bytes, got {type(key).__name__}{advice}")
 
 
@@ -185,6 +214,17 @@ class AsyncLoopAdvice:
 
     if not TYPE_CHECKING:
         __iter__ = refusal("the asyncio client needs `async for`, as in [x async for x in ...]")
+
+
+class BlockAdvice:
+    """Empty sync counterpart of `AsyncBlockAdvice`."""
+
+
+class AsyncBlockAdvice:
+    """Explains a plain `with` on something that needs `async with`."""
+
+    if not TYPE_CHECKING:
+        __enter__ = __exit__ = refusal("the asyncio client needs `async with`")
 
 
 class AsyncAdvice(Advice, AsyncLoopAdvice):

@@ -24,6 +24,8 @@ _OTHER_UNITS = {
     "nanoseconds": range(10**18, 5 * 10**18),
 }
 """This century in other units. Read as milliseconds, it is before 1974 or after the year 30000."""
+_DURATIONS = range(60, _OTHER_UNITS["seconds"].start)
+"""Numbers that are meant as a TTL. A smaller one is a deliberate time in the past."""
 
 
 @dataclass(frozen=True, slots=True, init=False)
@@ -42,7 +44,8 @@ class ExpiresAt:
     Raises:
         TypeError: The time is neither an int nor a datetime.
         InvalidRequest: The datetime has no time zone. Or the number is negative, does not fit in 64
-            bits, or is plausible only as seconds, microseconds or nanoseconds since 1970.
+            bits, or is plausible only as a duration (from 60 on), or as seconds, microseconds or
+            nanoseconds since 1970.
     """
 
     expires_ms: int
@@ -73,6 +76,11 @@ def _milliseconds(when: int | datetime) -> int:
         )
     if not 0 <= when <= NEVER:
         raise InvalidRequest(f"expires_ms must be 0 to {NEVER:,}, got {when:,}")
+    if _DURATIONS.start <= when < _DURATIONS.stop:
+        raise InvalidRequest(
+            f"ExpiresAt takes milliseconds since 1970, but {when} looks like a duration: pass "
+            "ttl=seconds without ExpiresAt"
+        )
     for unit, times in _OTHER_UNITS.items():
         if times.start <= when < times.stop:
             raise InvalidRequest(

@@ -157,9 +157,12 @@ class _Converter(Generic[T]):
     def _plain(
         self, value: T, include: Any = None, warnings: Literal["none", "error"] = "error"
     ) -> Any:
-        return self.adapter.dump_python(
-            value, mode="json", round_trip=True, include=include, warnings=warnings
-        )
+        try:
+            return self.adapter.dump_python(
+                value, mode="json", round_trip=True, include=include, warnings=warnings
+            )
+        except AttributeError as error:  # pydantic takes any dataclass for the declared one.
+            raise PydanticSerializationError(str(error)) from None
 
     def _checked(self, value: T, stored: bytes) -> bytes:
         _require_restored(value, self.load(stored))

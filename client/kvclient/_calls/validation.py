@@ -16,7 +16,7 @@ from itertools import repeat
 from typing import Any, TypeAlias, cast
 
 from kvclient._base.advice import wrong_key, wrong_value
-from kvclient._base.key_names import Entry, Name, describe
+from kvclient._base.key_names import Entry, Name, StoredKey, describe
 from kvclient._base.tracing import trace_request
 from kvclient._base.ttl import NO_EXPIRY, TTL, ExpiresAt, Lifetime, ttl_seconds
 from kvclient._routing.increments import Increment
@@ -27,6 +27,7 @@ from kvclient.bounds import KEY_BYTES, KEYSPACE_BYTES, TIMEOUT_S, TTL_S, VALUE_B
 from kvclient.errors import InvalidRequest
 from kvproto import kv_pb2 as pb
 from kvproto.policy.counter_writers import TOTAL_MAX
+from kvproto.text.habits import TTL_LIKE_TIMEOUT_S, is_key_pattern, wildcard_position
 
 Key: TypeAlias = str | bytes
 Value: TypeAlias = bytes | bytearray | memoryview
@@ -142,6 +143,9 @@ def deletes(
 ) -> Iterator[tuple[Key, Operation]]:
     """Yield the deletes of a batch with their keys, checked as in `gets`."""
     keys = _checked_keys(keys, collection)
+    if not isinstance(keys, Iterator):
+        for key in keys:
+            _refuse_pattern(key)
     quorum("w", w)
     consistency_level(consistency, w)
     return (
@@ -198,16 +202,30 @@ def row_limit(limit: int | None) -> int | None:
 
 
 def prefix_bytes(prefix: Key | None) -> bytes:
-    """Validate a prefix, which may be empty, and return it as bytes. Only bytes may end in `*`."""
+    """Validate a prefix, which may be empty, and return it as bytes. A str must be no pattern."""
     literal = _part_bytes(prefix)
-    if isinstance(prefix, str) and prefix.endswith("*"):
-        stem = prefix.rstrip("*")
+    if not isinstance(prefix, str) or isinstance(prefix, StoredKey):
+        return literal
+    if (position := wildcard_position(prefix)) is not None:
+        stem = prefix[:position].rstrip("*")
         advice = f"pass prefix={stem!r}" if stem else "leave it out to match every key"
+        if prefix[position:].strip("*"):
+            advice += " and filter the result"
         raise InvalidRequest(
             f"{prefix!r} looks like a pattern, but keys are matched literally: {advice}, or pass "
             "bytes if the * is a part of the keys"
         )
     return literal
+
+
+def _refuse_pattern(key: Key) -> None:
+    """Raise InvalidRequest if the key of a delete is meant to select several keys."""
+    if isinstance(key, str) and is_key_pattern(key) and not isinstance(key, StoredKey):
+        raise InvalidRequest(
+            f"{key!r} looks like a pattern, but a delete takes literal keys: use "
+            f"delete_many(db.keys(prefix={key[:-1]!r})), or pass bytes if the * is a part of "
+            "the key"
+        )
 
 
 def _part_bytes(part: Key | None) -> bytes:
@@ -333,6 +351,16 @@ def timeout_seconds(timeout: float | None, default_s: float) -> float:
     return min(float(timeout), TIMEOUT_S)
 
 
+def refuse_timeout_as_ttl(timeout: float) -> None:
+    """Check the timeout of a write without a TTL, because Django's cache calls its TTL that."""
+    if timeout_seconds(timeout, 0) >= TTL_LIKE_TIMEOUT_S and timeout != math.inf:
+        raise InvalidRequest(
+            f"timeout={timeout} limits how long the call may take, and does not make the value "
+            f"expire: pass ttl={timeout}. To wait that long, pass a ttl too, or set the client's "
+            "timeout"
+        )
+
+
 def ttl_milliseconds(ttl: TTL) -> Lifetime:
     """Check a `ttl` argument and return it in milliseconds (at least 1), or as an absolute time.
 
@@ -346,7 +374,9 @@ def ttl_milliseconds(ttl: TTL) -> Lifetime:
         return NO_EXPIRY
     ttl = ttl_seconds(ttl)
     if math.isnan(ttl) or not 0 < ttl <= TTL_S:
-        raise InvalidRequest(f"ttl must be above 0 and at most {TTL_S:g} s, got {ttl:g}")
+        raise InvalidRequest(
+            f"ttl must be above 0 and at most {TTL_S:g} s, or math.inf for no expiry, got {ttl:g}"
+        )
     return max(1, round(ttl * 1000))
 
 
@@ -451,6 +481,7 @@ def delete(
     collection: bytes = b"",
 ) -> Operation:
     """Build a delete. The connection sets its deadline."""
+    _refuse_pattern(key)
     given, flags = explicit_context(context)
     name = _name_of(collection, key)
     level = consistency_level(consistency, w)
@@ -471,7 +502,8 @@ def increment(
 def amount(by: int) -> int:
     """Validate and return the amount of an increment."""
     if isinstance(by, bool) or not isinstance(by, int):
-        raise TypeError(f"by must be an int, got {type(by).__name__}")
+        advice = ": use a smaller unit, or hash(key).incr(field, by)" * isinstance(by, float)
+        raise TypeError(f"by must be an int, got {type(by).__name__}{advice}")
     if abs(by) > TOTAL_MAX:
         raise InvalidRequest(f"by must be between -{TOTAL_MAX:,} and {TOTAL_MAX:,}, got {by:,}")
     return by

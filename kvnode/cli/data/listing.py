@@ -53,8 +53,7 @@ def collections(arguments: Arguments) -> int:
         listing = cast("kvclient.Keyspace", place).collections(
             arguments.prefix, cursor=arguments.cursor, r=arguments.r, timeout=arguments.timeout
         )
-        if not _print_all(listing, "collection", arguments) and arguments.cursor is None:
-            notes.explain_wildcard(arguments.prefix)
+        _print_all(listing, "collection", arguments)
     return 0
 
 
@@ -90,8 +89,6 @@ def _add_notes(
     place: kvclient.Keyspace | kvclient.Collection, arguments: Arguments, found: int, took_s: float
 ) -> None:
     interrupts.set_outcome("the output is complete")
-    if not found and notes.explain_wildcard(arguments.prefix):
-        return
     if arguments.collection is None:
         notes.after_scan(cast("kvclient.Keyspace", place), arguments, found=found, took_s=took_s)
 

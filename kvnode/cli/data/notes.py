@@ -9,7 +9,6 @@ or exit status.
 from __future__ import annotations
 
 import queue
-import re
 import shlex
 import sys
 import threading
@@ -33,17 +32,6 @@ longer. Proving that no collection exists would take a full scan.
 """
 _SEARCH_MAX_S = 2.0
 """The longest collection search, in seconds. The command has already printed its result."""
-_WILDCARD = re.compile(rb"[*?\[]")
-
-
-def explain_wildcard(prefix: bytes) -> bool:
-    """If a prefix contains wildcards, say that prefixes are literal. Return whether it does."""
-    if (wildcard := _WILDCARD.search(prefix)) is None:
-        return False
-    literal = prefix[: wildcard.start()]
-    advice = f"use the prefix {_quoted(literal)}" if literal else "leave it out to match everything"
-    _note(f"{_quoted(prefix)} is a literal prefix, not a pattern: {advice}")
-    return True
 
 
 def after_scan(

@@ -24,6 +24,7 @@ from kvnode.cli.data.resolution import VOTES_NOTE, shown_outcomes, shown_rule
 from kvnode.cli.errors import CONDITION_FAILED, FAILED, CommandError, UsageError
 from kvnode.reports.sibling_outcomes import resolve_of
 from kvproto.text.formatting import printable
+from kvproto.text.habits import TTL_LIKE_TIMEOUT_S
 
 _INPUT_MAX = 64 * 1024 * 1024
 """The maximum number of bytes read for a value, so that a source such as @/dev/zero cannot exhaust
@@ -78,6 +79,13 @@ def put(arguments: Arguments) -> int:
     """Store a value, or with a condition only if that holds."""
     if arguments.value == arguments.if_value == "-" and not arguments.raw:
         raise UsageError("V and --if-value cannot both be read from standard input: use @FILE")
+    # A URL's timeout is meant for every command, so it is only the client's default.
+    timeout = None if "is_url_timeout" in arguments else arguments.timeout
+    if arguments.ttl is None and (timeout or 0) >= TTL_LIKE_TIMEOUT_S:
+        raise UsageError(
+            "--timeout limits how long the command may take, and does not make the value expire: "
+            f"pass --ttl {timeout:.0f}. To wait that long, pass --ttl too, which may be `never`"
+        )
     condition = conditional.condition_of(arguments, partial(_value, is_raw=arguments.raw))
     value = _value(arguments.value, is_raw=arguments.raw)
     with opened(arguments) as keys:
@@ -85,9 +93,7 @@ def put(arguments: Arguments) -> int:
         if condition is not None:
             conditional.put(keys, arguments, value, condition)
             return 0
-        result = keys.put(
-            arguments.key, value, ttl=arguments.ttl, w=arguments.w, timeout=arguments.timeout
-        )
+        result = keys.put(arguments.key, value, ttl=arguments.ttl, w=arguments.w, timeout=timeout)
         interrupts.set_outcome("the value was stored")
     print(f"stored {terminal.size(len(value))} on {', '.join(sorted(result.acked_by))}")
     return 0
@@ -110,7 +116,7 @@ def delete(arguments: Arguments) -> int:
         except kvclient.WrongType as error:
             raise CommandError(notes.is_collection_text(arguments)) from error
         interrupts.set_outcome("the key was deleted")
-        print(f"deleted on {', '.join(sorted(result.acked_by))}", flush=True)
+        print(f"deleted on {', '.join(sorted(result.acked_by))}, if it existed", flush=True)
     return 0
 
 

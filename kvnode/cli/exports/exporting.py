@@ -24,7 +24,6 @@ from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.cluster.generations import GenerationGuard
-from kvnode.cli.data import notes
 from kvnode.cli.data.files import SHOWN_MAX
 from kvnode.cli.data.spool import Spool
 from kvnode.cli.errors import FAILED
@@ -89,8 +88,6 @@ def export(arguments: Arguments) -> int:
     took = terminal.seconds(time.monotonic() - began)
     done = f"exported {terminal.count(exported, 'key')} in {took}: {missing:,} failed"
     print(done, file=sys.stderr)
-    if not exported and not missing:
-        notes.explain_wildcard(arguments.prefix)
     if (arguments.out or "").casefold().endswith(_COMPRESSED):
         advice = "to compress an export, pipe it into gzip or a similar program"
         print(f"kvnode: {arguments.out} is not compressed; {advice}", file=sys.stderr)

@@ -196,3 +196,12 @@ def test_a_traceback_is_printed_only_with_kvnode_debug() -> None:
 def test_a_command_that_users_expect_says_what_to_write(run, typed, meant):
     status, _, error = run(*typed.split())
     assert (status, f"`kvnode {meant}" in error) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("name", "instead"),
+    [("expire", "touch"), ("exists", "ttl"), ("hset", "Redis"), ("SADD", "Redis")],
+)
+def test_a_redis_command_is_not_taken_for_a_typo(run, name, instead):
+    status, _, output = run(name, "k", "1")
+    assert (status, instead in output, "did you mean" in output) == (2, True, False)

@@ -96,15 +96,18 @@ def test_count_prints_only_the_number(run: Run, fake: Listed, on_terminal: OnTer
 
 
 @pytest.mark.parametrize("command", ["keys", "count", "collections"])
-def test_a_wildcard_that_matches_nothing_is_explained(run, fake, command):
-    fake.keys, fake.count = lambda **_: iter(()), lambda **_: 0
-    status, _, output = run(command, "user:*:name", *SEEDS)
-    assert (status, "not a pattern" in output, output.endswith("prefix user:\n")) == (0, True, True)
+@pytest.mark.parametrize("pattern", ["user:*", "user:*:name", "*:a", r"a:\*:*"])
+def test_a_pattern_is_refused_as_a_prefix(run, fake, command, pattern):
+    assert run(command, pattern, *SEEDS)[:2] == (2, "")
+    assert not fake.asked
 
 
-def test_a_wildcard_character_in_real_keys_is_not_explained(run, fake):
-    assert run("count", r"user:\*", *SEEDS) == (0, "3\n", "")
-    assert ("count", {"prefix": b"user:*", "r": None, "timeout": 30.0}) in fake.asked
+@pytest.mark.parametrize(
+    ("typed", "sent"), [(r"user:\*", b"user:*"), (r"\*:a:\*:b", b"*:a:*:b"), ("a*b", b"a*b")]
+)
+def test_a_prefix_can_contain_a_literal_star(run, fake, typed, sent):
+    assert run("count", typed, *SEEDS)[0] == 0
+    assert ("count", {"prefix": sent, "r": None, "timeout": 30.0}) in fake.asked
 
 
 def test_a_slow_search_for_collections_is_abandoned(run, fake, monkeypatch):
@@ -125,4 +128,4 @@ def test_a_refused_search_for_collections_does_not_fail_the_command(run, fake):
 
     fake.collections = fake.keys = refuse
     assert run("count", *SEEDS) == (0, "3\n", "")
-    assert run("delete", "k", *SEEDS) == (0, "deleted on n3\n", "")
+    assert run("delete", "k", *SEEDS) == (0, "deleted on n3, if it existed\n", "")

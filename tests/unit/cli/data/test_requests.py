@@ -81,7 +81,27 @@ def test_put_reads_the_value_from_an_argument_a_file_or_stdin(
 
 def test_put_and_delete_print_the_nodes_that_acknowledged(run: Run, fake: FakeClient) -> None:
     assert run("put", "k", "word", *SEEDS) == (0, "stored 4 B on n1, n2\n", "")
-    assert run("delete", "k", *SEEDS) == (0, "deleted on n3\n", "")
+    assert run("delete", "k", *SEEDS) == (0, "deleted on n3, if it existed\n", "")
+
+
+def test_a_put_refuses_a_timeout_that_is_meant_as_a_ttl(run, fake):
+    for condition in ((), ("--if-absent",)):
+        status, _, output = run("put", "k", "v", "--timeout", "300", *condition, *SEEDS)
+        assert (status, "--ttl" in output, fake.asked) == (2, True, [])
+    assert run("put", "k", "v", "--timeout", "299", *SEEDS)[0] == 0
+    assert run("put", "k", "v", "--timeout", "300", "--ttl", "never", *SEEDS)[0] == 0
+
+
+def test_a_put_leaves_the_long_timeout_of_a_url_to_the_client(run, fake):
+    assert run("put", "k", "v", "--seeds", "kvnode://127.0.0.1:1?timeout=600")[0] == 0
+    assert (fake.asked[0][1], fake.asked[2][2]["timeout"]) == (600, None)
+
+
+@pytest.mark.parametrize("key", ["*", "user:*", "user/*"])
+def test_a_delete_refuses_a_pattern_unless_it_is_escaped(run, fake, key):
+    assert (run("delete", key, *SEEDS)[0], fake.asked) == (2, [])
+    assert run("delete", key.replace("*", r"\*"), *SEEDS)[0] == 0
+    assert fake.asked[2][0] == key.encode()
 
 
 def test_put_reports_a_missing_file_before_connecting(run: Run, fake: FakeClient) -> None:

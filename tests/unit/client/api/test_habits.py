@@ -73,7 +73,21 @@ def test_repr_shows_the_cluster_and_the_state_but_no_password(db, cluster, tmp_p
         (len, "count()"),
         (lambda db: db.update("k", lambda _: b"v"), "modify("),
         (lambda db: db.as_text().update("k", lambda _: "v"), "use modify("),
+        (lambda db: db.update({"k": b"v"}), "put_many("),
+        (lambda db: db.as_text().update({"k": "v"}), "put_many("),
+        (lambda db: db.get_or_set("k", lambda: b"v", 60), "ttl="),
+        (lambda db: db.as_json().get_or_set("k", lambda: 1, 60), "ttl="),
+        (lambda db: db.delete("a", "b"), "delete_many("),
+        (lambda db: db.as_text().delete(["a", "b"]), "delete_many("),
+        (lambda db: db.lock("k").acquire(False), "wait=0"),
+        (lambda db: db.lock("k").acquire(blocking=False), "wait="),
+        (lambda db: db.lock("k").acquire(timeout=1), "wait="),
+        (lambda db: db.lock("k", blocking_timeout=1), "wait="),
+        (lambda db: db.incr("k", 1.5), "hash(key).incr("),
+        (lambda db: db.keys(pattern="a*"), "prefix="),
+        (lambda db: db.as_text().keys(match="a*"), "prefix="),
     ],
+    ids=itertools.count(),
 )
 def test_a_wrong_call_says_what_to_write_and_writes_nothing(db, attempt, instead):
     with pytest.raises(TypeError, match=re.escape(instead)):

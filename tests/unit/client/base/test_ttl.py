@@ -46,8 +46,8 @@ def test_an_invalid_ttl_in_a_list_of_items_sends_nothing(db, cluster):
 
 
 def test_an_expiry_in_the_past_is_written_once_and_unchanged(db, cluster):
-    db.put("k", b"v", ttl=ExpiresAt(1_000))
-    assert {row.expires_ms for row in cluster.received} == {1_000}
+    db.put("k", b"v", ttl=ExpiresAt(59))
+    assert {row.expires_ms for row in cluster.received} == {59}
     assert len({row.write_id for row in cluster.received}) == 1
 
 
