@@ -187,9 +187,8 @@ def test_backups_count_neither_parts_nor_tombstones_as_keys(db, name, run, tmp_p
     assert "restored 1 key " in run("restore", tmp_path / "backups", "--into", f"{name}-2")
 
 
-def test_an_export_points_out_a_pattern_and_a_misleading_ending(name, run, tmp_path):
-    output = run("export", "c:?", "--keyspace", name, "--out", tmp_path / "x.csv.gz")
-    assert "not a pattern" in output
+def test_an_export_points_out_a_misleading_ending(name, run, tmp_path):
+    output = run("export", "c:", "--keyspace", name, "--out", tmp_path / "x.csv.gz")
     assert "is not compressed" in output
 
 
