@@ -404,7 +404,8 @@ def python_page() -> Blocks:
     yield "## asyncio"
     yield (
         "Each async class has the methods of its synchronous counterpart, with the same arguments. "
-        "Await the methods that send requests, and iterate over scans with `async for`."
+        "Await the methods that send requests, and iterate over scans with `async for`. Operators, "
+        "and the methods that a handle has only to act as a built-in container, are left out."
     )
     twins = [name for name in MAIN_CLASSES if classes.pop(f"Async{name}", None)]
     rows = [(f"`Async{name}`", link(name)) for name in twins]

@@ -155,8 +155,8 @@ class Uncertain(KVError):
 
     Writes to typed keys can be resolved too, except for pushes, a list's `remove`, `trim` and
     assignment, and scripts. Those are applied at most once, so read the key to find out, or push a
-    job again and let it tolerate a second run. Repeat a change of the cluster, its keyspaces or
-    its users.
+    job again and let it tolerate a second run. Repeat a collection's `delete_range`, and a change
+    of the cluster, its keyspaces or its users.
 
     Attributes:
         entry: The entry that an uncertain `claim` may have removed. None after other calls.

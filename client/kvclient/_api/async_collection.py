@@ -23,8 +23,9 @@ from kvclient._calls.batches import RANGE_DELETE_KEYS
 from kvclient._calls.formats import JSON, TEXT, Format, T, codec_format, decode_key
 from kvclient._calls.scan_position import ScanPosition, Watch
 from kvclient._calls.validation import Key
+from kvclient._routing.operation import Operation
 from kvclient._sessions.session import Session
-from kvclient.errors import KVError, Uncertain
+from kvclient.errors import KVError, PartialFailure, Uncertain, unrepeatable
 from kvclient.results import Claimed
 from kvproto import kv_pb2 as pb
 
@@ -264,14 +265,11 @@ class AsyncCollection(AsyncCollectionAccess, AsyncClaims):
 
         Raises:
             PartialFailure: Some deletes failed. `results` covers only the last batch.
-            Uncertain: The error's `resolve` deletes the keys that are older than this call.
             KVError: An argument is invalid, or another request failed.
         """
         validation.consistency_level(consistency, w)
-        request = self._scan_request(
-            pb.LIST_KEYS, None, prefix, (start, end), consistency=consistency
-        )
-        return await self._delete_range(request, w, 0, timeout)
+        listing = self.keys(start, end, prefix=prefix, consistency=consistency, timeout=timeout)
+        return await self._delete_all(self._invalidation(w, consistency), listing, timeout)
 
     async def clear(self, *, timeout: float | None = None) -> None:
         """Delete all entries, as `delete_range` does without bounds. This is not atomic.
@@ -280,32 +278,45 @@ class AsyncCollection(AsyncCollectionAccess, AsyncClaims):
             timeout: Seconds for each page and for each batch. Defaults to the client's timeout.
 
         Raises:
-            KVError: A request failed. Some entries may be gone; call it again to delete the rest.
-                The `resolve` of an Uncertain deletes the entries that are older than this call.
+            Uncertain: Some entries may be gone. The error's `resolve` deletes the others, but
+                keeps the entries that have been put since this call began.
+            KVError: Any other failure. Some entries may be gone; call it again to delete the rest.
         """
-        await _without_count(lambda left_s: self.delete_range(timeout=left_s), timeout)
+        await self._clear(0, timeout)
 
-    async def _delete_range(
-        self, request: pb.ListRequest, w: int | None, until: int, timeout: float | None
-    ) -> int:
-        """Delete the keys of a scan, except those with a timestamp above `until` if it is not 0."""
+    async def _clear(self, began: int, timeout: float | None) -> None:
+        """Delete all entries, except those with a timestamp above `began` if that is not 0."""
 
         async def older(entry: pb.ListEntry) -> bytes | None:
-            return None if 0 < until < entry.timestamp else entry.key
+            return None if 0 < began < entry.timestamp else entry.key
 
-        request.what = pb.LIST_ITEMS if until else pb.LIST_KEYS  # Only items have timestamps.
+        what = pb.LIST_ITEMS if began else pb.LIST_KEYS  # Only items have timestamps.
+        request = self._scan_request(what, None, b"", (None, None), consistency=None)
         listing = self._listing(ScanPosition(request, limit=None, cursor=None), timeout, older)
-        level, marker, deleted = request.consistency or None, range_marker(self._collection), 0
-        invalidation = validation.delete(
-            self._name, marker.key, w, consistency=level, collection=marker.collection
-        )
+        invalidation = self._invalidation(None, None)
         try:
-            await self._connection.finish(invalidation, timeout, self._session)
-            responses.require_answer(invalidation)
-        except Uncertain as error:
-            began = until or invalidation.timestamp
-            error.resolver = partial(self._delete_range, request, w, began)
-            raise
+            await self._delete_all(invalidation, listing, timeout)
+        except (Uncertain, PartialFailure) as error:
+            if error.outcome != "uncertain":
+                raise
+            uncertain = unrepeatable(Uncertain(str(error), replies=error.replies))
+            uncertain.resolver = partial(self._clear, began or invalidation.timestamp)
+            raise uncertain from error
+
+    def _invalidation(self, w: int | None, consistency: str | None) -> Operation:
+        """Return the write that stops `get_or_set` from storing what it is computing."""
+        marker = range_marker(self._collection)
+        return validation.delete(
+            self._name, marker.key, w, consistency=consistency, collection=marker.collection
+        )
+
+    async def _delete_all(
+        self, invalidation: Operation, listing: AsyncListing[bytes], timeout: float | None
+    ) -> int:
+        """Run an invalidation, delete a listing's keys with its quorum, and return their number."""
+        await self._connection.finish(invalidation, timeout, self._session)
+        responses.require_answer(invalidation)
+        w, level, deleted = invalidation.quorum or None, invalidation.consistency or None, 0
         try:
             while keys := await _next_batch(listing):
                 await self.delete_many(keys, w=w, consistency=level, timeout=timeout)
@@ -322,7 +333,7 @@ class AsyncCollection(AsyncCollectionAccess, AsyncClaims):
 
         A single worker gets the entries in key order, except that it can take a few seconds to
         notice a new entry before its position. Concurrent workers get them roughly in that order.
-        An entry is lost if its worker crashes, or if the call is cancelled.
+        An entry is lost if its worker crashes. A call that is cancelled puts its entry back.
 
         Args:
             timeout: Seconds for each request. Defaults to the client's timeout.
@@ -498,7 +509,7 @@ class AsyncTypedCollection(AsyncCollectionAccess, AsyncTypedKeys[T]):
 
         A single worker gets the entries in key order, except that it can take a few seconds to
         notice a new entry before its position. Concurrent workers get them roughly in that order.
-        An entry is lost if its worker crashes, or if the call is cancelled.
+        An entry is lost if its worker crashes. A call that is cancelled puts its entry back.
 
         Args:
             timeout: Seconds for each request. Defaults to the client's timeout.
@@ -524,12 +535,3 @@ async def _next_batch(keys: AsyncIterator[bytes]) -> list[bytes]:
     while len(batch) < RANGE_DELETE_KEYS and (key := await anext(keys, None)) is not None:
         batch.append(key)
     return batch
-
-
-async def _without_count(delete: Callable[[float | None], Any], timeout: float | None) -> None:
-    """Run `delete_range` or its `resolve` for `clear`, which returns nothing."""
-    try:
-        await delete(timeout)
-    except Uncertain as error:
-        error.resolver = error.resolver and partial(_without_count, error.resolver)
-        raise

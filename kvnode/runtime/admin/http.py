@@ -80,7 +80,7 @@ _BROWSER_OFF = (
     "localhost or by a loopback address; run `kvnode certs` to enable TLS"
 )
 _PROXIED = (
-    "the key browser is off for a request that came through a proxy (it has the header {}): "
+    "the key browser is off for a request that came through a proxy (it has {}): "
     "without TLS, anyone who reaches the proxy could read all data; open it as localhost on the "
     "node's machine or through an SSH tunnel, or run `kvnode certs` to enable TLS"
 )
@@ -200,7 +200,7 @@ class HttpServer(Collector):
             return _text(HTTPStatus.FORBIDDEN, f"{_ELSEWHERE}\n")
         if self.cluster_json is None:
             return _text(_UNAVAILABLE, f"{self.readiness.why_not}\n")
-        shows_keys = self.gate is not None or not _forwarding_header(request)
+        shows_keys = self.gate is not None or not _sign_of_proxy(request)
         try:
             body = await self.cluster_json(_known_epoch(request), shows_keys)
         except TimeoutError:
@@ -208,8 +208,8 @@ class HttpServer(Collector):
         return _content("application/json", body)
 
     async def _keys(self, request: Request) -> Response:
-        if self.gate is None and (header := _forwarding_header(request)):
-            return _text(HTTPStatus.FORBIDDEN, f"{_PROXIED.format(header)}\n")
+        if self.gate is None and (sign := _sign_of_proxy(request)):
+            return _text(HTTPStatus.FORBIDDEN, f"{_PROXIED.format(sign)}\n")
         if self.gate is None and not _is_local(request):
             return _text(HTTPStatus.FORBIDDEN, f"{_BROWSER_OFF}\n")
         if self.keys_json is None:
@@ -265,10 +265,12 @@ def _is_local(request: Request) -> bool:
     return is_loopback(request.local_host) and _names_loopback(request.headers.get("host", ""))
 
 
-def _forwarding_header(request: Request) -> str:
-    """Return the name of a header that shows that a proxy has forwarded the request, or ""."""
+def _sign_of_proxy(request: Request) -> str:
+    """Return a description of what shows that a proxy has forwarded the request, or ""."""
+    if request.version == "1.0":  # nginx adds no header, but no browser sends this.
+        return "the version HTTP/1.0"
     names = (name.replace("_", "-") for name in request.headers)
-    return next(filter(_FORWARDING.fullmatch, names), "")
+    return next((f"the header {name}" for name in names if _FORWARDING.fullmatch(name)), "")
 
 
 def _names_loopback(host: str) -> bool:

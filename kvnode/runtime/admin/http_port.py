@@ -66,6 +66,7 @@ class Request:
     headers: Mapping[str, str]
     local_host: str
     connection: CallerConnection
+    version: str = "1.1"
 
 
 @dataclass(frozen=True, slots=True)
@@ -298,6 +299,7 @@ class _Exchange(asyncio.Protocol):
             method=scope["method"],
             path="/" + scope["path"].strip("/"),
             query=scope["query_string"].decode("latin-1"),
+            version=scope["http_version"],
             headers=headers,
             local_host=self._local_host,
             connection=CallerConnection(

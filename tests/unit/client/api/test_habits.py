@@ -259,21 +259,22 @@ def test_a_collection_refuses_a_single_unnamed_bound(db, cluster):
     assert room.count("a", "b") == room.count("a", end="b") == room.delete_range(start="a") == 0
 
 
-def test_resolving_a_range_delete_keeps_later_entries(db, cluster):
+@pytest.mark.parametrize("fails_at_once", [True, False])
+def test_resolving_a_clear_keeps_later_entries(db, cluster, fails_at_once):
     room = db.collection("c")
     earlier = room.put("earlier", b"v")
-    cluster.script(lambda _: Hold())
+    entries = [pb.ListEntry(key=b"earlier", timestamp=earlier.timestamp)]
+    for node in cluster.nodes:
+        node.on_list = lambda _: pb.ListResponse(entries=entries)
+    cluster.script(lambda row: Hold() if fails_at_once or row.key == b"earlier" else None)
     with pytest.raises(kvclient.Uncertain) as raised:
-        room.delete_range(timeout=0.2)
+        room.clear(timeout=0.2)
     with pytest.raises(kvclient.Uncertain) as again:
         raised.value.resolve(timeout=0.2)
     cluster.script(lambda _: None)
-    stamps = {b"earlier": earlier.timestamp, b"later": room.put("later", b"v").timestamp}
-    entries = [pb.ListEntry(key=key, timestamp=stamp) for key, stamp in stamps.items()]
-    for node in cluster.nodes:
-        node.on_list = lambda _: pb.ListResponse(entries=entries)
-    assert again.value.resolve() == 1
-    assert room.get_many(stamps) == [None, b"v"]
+    entries.append(pb.ListEntry(key=b"later", timestamp=room.put("later", b"v").timestamp))
+    again.value.resolve()
+    assert room.get_many(["earlier", "later"]) == [None, b"v"]
 
 
 def test_clients_and_the_results_of_puts_are_true(db):

@@ -256,6 +256,17 @@ def test_without_tls_the_key_browser_needs_a_loopback_port_and_host_header(site:
     assert status("127.0.0.1") == 403
 
 
+def test_without_tls_a_request_in_http_1_0_gets_no_keys(site: Site) -> None:
+    """That is all that a `proxy_pass` of nginx has long shown of itself."""
+
+    async def send_keys(_caller, _query):
+        return 200, b"secret"
+
+    site.server.keys_json = send_keys
+    head, body = exchange(site, "GET", "/keys.json", "Host: localhost\r\n")
+    assert (head.split()[1], b"secret" in body) == ("403", False)
+
+
 @pytest.mark.parametrize(
     "header",
     [
