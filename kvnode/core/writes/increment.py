@@ -20,7 +20,7 @@ from fractions import Fraction
 from kvnode.core.constants import EXPIRES_MS_MAX
 from kvnode.core.keys import is_member
 from kvnode.core.typed_keys import wrong_type
-from kvnode.core.versions.dvvset import Dot, Record, Version
+from kvnode.core.versions.dvvset import Dot, Record, Version, covers_all
 from kvnode.core.versions.types.counter import (
     COUNTER,
     WRITER_HAS_ENDED,
@@ -62,6 +62,18 @@ def _begins_field(write: ClientWrite, count: CounterState) -> bool:
     """Return whether an increment goes to a hash field that is new or deleted."""
     is_absent = count.base is None or count.base.value is None
     return is_absent and is_member(write.key) and not count.has_increments()
+
+
+def _adds_only_later_writes(state: Record, change: Change) -> bool:
+    """Return whether a replica's record exceeds a write's own only by its coordinator's later ones.
+
+    Those can overtake the write, for example if it is sent again after a change of the topology.
+    """
+    own, (actor, counter) = change.record.context, change.version.dot
+    if own.vector.get(actor) != counter:
+        return False  # A hint may lack earlier writes of its coordinator too.
+    latest = state.context.vector.get(actor, 0)
+    return covers_all(own._replace(vector={**own.vector, actor: latest}), state.context)
 
 
 @dataclass(slots=True)
@@ -168,15 +180,20 @@ class Increment(Operation):
         also return that total's sequence number.
 
         The value includes this increment, also if the counter has expired or was reset on another
-        replica since the increment was applied. Callers expect an integer, so it omits any fraction
-        that a concurrent write has added.
+        replica since the increment was applied. It omits the coordinator's later increments, which
+        have their own numbers, unless a replica has merged them with a write that the coordinator
+        had missed. Callers expect an integer, so it omits any fraction that a concurrent write has
+        added.
         """
         count = merged_count(change, states)
         assert count is not None
         writer, number = _split(write.write_id)
         known = count.totals.of.get(writer)
         is_overtaken = known is not None and known != (number, self.amount)
-        if (reset := count.cut().of.get(writer)) is not None and reset.number >= number:
+        reset = count.cut().of.get(writer)
+        if (reset is not None and reset.number >= number) or all(
+            _adds_only_later_writes(state, change) for state in states
+        ):
             count = COUNTER.state_of(change.record.versions)
         latest = known.number if known is not None and is_overtaken else 0
         return WriteOutcome(latest=latest, number=_number(count))

@@ -29,6 +29,7 @@ from kvnode.core.messages.events import (
 from kvnode.core.requests.quorum.forward_op import ForwardOp
 from kvnode.core.requests.quorum.operations import Operations
 from kvnode.core.writes.conditional import Conditional, Declined
+from kvnode.core.writes.increment import Increment
 from kvproto.formats.reasons import Reason
 
 _CANNOT_PROPOSE = (
@@ -86,6 +87,11 @@ class Forwards:
         is_refusal = reply.outcome is Outcome.NOT_APPLIED
         if is_refusal and op.is_optional and op.sent_to == [node]:
             del self._ops.table[op_id]
+            if type(increment := op.request.operation) is Increment:
+                # A node whose own topology was out of date must not take over the numbering.
+                increment.prefers_first_replica = (
+                    reply.code is ErrorCode.STALE_EPOCH and op.epoch < self._ops.epoch
+                )
             self._start(op.origin, (op.request,))
             return
         if reply.reason is Reason.WRONG_CLOCK and self._try_another(op_id, op):

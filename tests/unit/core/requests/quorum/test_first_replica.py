@@ -2,7 +2,19 @@
 
 from __future__ import annotations
 
-from kvnode.core.messages.events import PeerDown, PutResult
+from dataclasses import replace
+
+from kvnode.core.messages.events import (
+    ErrorCode,
+    Failure,
+    Outcome,
+    PeerDown,
+    PutResult,
+    ReplicaWrite,
+    ReplicaWriteReply,
+    Status,
+)
+from kvnode.core.versions.record import Encoded
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.put import Put
 from kvproto.policy.counter_writers import CounterWriter
@@ -26,6 +38,50 @@ def test_simultaneous_increments_through_all_nodes_get_consecutive_numbers() -> 
     cluster.deliver()
     numbers = [int(cluster.results[write.id].number) for write in writes.values()]
     assert sorted(numbers) == [1, 2, 3, 4, 5]
+
+
+def overtaken_increment(cluster):
+    """Return two increments, of which the other replicas refuse the first for its old epoch."""
+    first, *others = cluster.replicas()
+    cluster.send(earlier := increment(cluster, 1), to=first)
+    copies = [each for each in cluster.network if each.receiver in others]
+    cluster.drops = lambda *envelope: envelope in copies
+    cluster.deliver()
+    cluster.install(replace(cluster.topology, epoch=cluster.topology.epoch + 1))
+    cluster.run(later := increment(cluster, 2), to=first)
+    _, replica, copy = copies[0]
+    cluster.receive(replica, first, ReplicaWriteReply(copy.id, Status.REFUSED_EPOCH, Encoded(b"")))
+    cluster.deliver()
+    return earlier, later
+
+
+def test_increment_that_is_sent_again_under_a_new_topology_keeps_its_number() -> None:
+    cluster = Cluster(3, jobs=())
+    writes = overtaken_increment(cluster)
+    assert [cluster.results[write.id].number for write in writes] == [b"1", b"2"]
+
+
+def test_overtaken_increment_includes_one_that_its_coordinator_has_missed() -> None:
+    cluster = Cluster(3, jobs=())
+    first, second, _ = cluster.replicas()
+    cluster.drops = lambda _, receiver, message: receiver == first and type(message) is ReplicaWrite
+    missed = increment(cluster, 3)._replace(operation=Increment(b"100"))
+    assert cluster.run(missed, to=second).number == b"100"
+    earlier, _ = overtaken_increment(cluster)
+    assert int(cluster.results[earlier.id].number) > 100
+
+
+def test_increment_forwarded_under_an_old_topology_still_goes_to_the_first_replica() -> None:
+    cluster = Cluster(3, jobs=())
+    first, second, _ = cluster.replicas()
+    cluster.send(forwarded := increment(cluster, 1), to=second)
+    _, _, refused = cluster.network.popleft()
+    cluster.install(replace(cluster.topology, epoch=cluster.topology.epoch + 1))
+    refusal = Failure(refused.id, ErrorCode.STALE_EPOCH, Outcome.NOT_APPLIED, "", 0, ())
+    cluster.receive(first, second, refusal)
+    cluster.send(direct := increment(cluster, 2), to=first)
+    cluster.deliver()
+    assert {cluster.results[write.id].number for write in (forwarded, direct)} == {b"1", b"2"}
 
 
 def test_increment_is_coordinated_here_if_the_first_replica_refuses() -> None:
