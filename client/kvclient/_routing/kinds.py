@@ -74,7 +74,8 @@ MERGEABLE_PUT: Final = replace(PUT, name="mergeable put", is_mergeable=True)
 MERGEABLE_DELETE: Final = replace(DELETE, name="mergeable delete", is_mergeable=True)
 FILL: Final = Kind("fill", flag=pb.PUT_EXPLICIT, may_restamp=False, needs_first_replica=True)
 """The put of a value that `get_or_set` has computed. See `kvproto.formats.fills`."""
-TOUCH: Final = Kind("touch", flag=pb.PUT_TOUCH)
+TOUCH: Final = Kind("touch", flag=pb.PUT_TOUCH, needs_first_replica=True)
+"""Another coordinator's touch of a counter could give two of its increments the same number."""
 INCREMENT: Final = Kind("increment", flag=pb.PUT_INCREMENT)
 """A caller's increment. It is not sent itself, but added to its counter's next `COUNTER_TOTAL`."""
 COUNTER_TOTAL: Final = Kind(

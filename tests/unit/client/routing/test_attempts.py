@@ -87,13 +87,14 @@ def test_slow_put_is_hedged_with_the_same_write_id() -> None:
     assert (bench.engine.metrics.hedges, bench.engine.metrics.suspicions) == (1, 0)
 
 
-def test_increment_goes_to_the_first_replica_and_is_not_hedged() -> None:
+@pytest.mark.parametrize("kind", [kinds.COUNTER_TOTAL, kinds.TOUCH], ids=["increment", "touch"])
+def test_write_of_a_counter_goes_to_the_first_replica_and_is_not_hedged(kind: kinds.Kind) -> None:
     bench = warmed(n=3)
     first, second, third = bench.connections
     second.queue(Operation("default", b"other", kinds.GET), bench.now)  # A put would join it.
-    total = Operation("default", b"k", kinds.COUNTER_TOTAL, value=b"1")
-    bench.submit(total)
-    assert first.take(0.0) == [total]
+    write = Operation("default", b"k", kind, value=b"1")
+    bench.submit(write)
+    assert first.take(0.0) == [write]
     bench.advance(2 * LATE_S, received=(first,))
     assert (len(second.outbox), third.outbox, bench.engine.metrics.hedges) == (1, [], 0)
 

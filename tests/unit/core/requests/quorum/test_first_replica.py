@@ -17,6 +17,7 @@ from kvnode.core.messages.events import (
 from kvnode.core.versions.record import Encoded
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.put import Put
+from kvnode.core.writes.touch import Touch
 from kvproto.policy.counter_writers import CounterWriter
 from tests.support.core.cluster import Cluster
 
@@ -69,6 +70,17 @@ def test_overtaken_increment_includes_one_that_its_coordinator_has_missed() -> N
     assert cluster.run(missed, to=second).number == b"100"
     earlier, _ = overtaken_increment(cluster)
     assert int(cluster.results[earlier.id].number) > 100
+
+
+def test_increments_keep_their_numbers_if_a_touch_overtakes_them() -> None:
+    cluster = Cluster(3, jobs=())
+    first, *others = cluster.replicas()
+    cluster.send(*(writes := [increment(cluster, 1), increment(cluster, 2)]), to=first)
+    copies = [each for each in cluster.network if each.receiver in others]
+    cluster.hold(lambda *envelope: envelope in copies)
+    cluster.run(cluster.write_request(Touch(cluster.wall_ms + 60_000)), to=first)
+    cluster.release()
+    assert [cluster.results[write.id].number for write in writes] == [b"1", b"2"]
 
 
 def test_increment_forwarded_under_an_old_topology_still_goes_to_the_first_replica() -> None:
