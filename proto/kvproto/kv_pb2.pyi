@@ -2341,7 +2341,7 @@ class Attempt(_message.Message):
     has read, as in `replaced_digest`.
     """
     allows_fraction: _builtins.bool
-    """With `increment_id`: HINCRBY also adds to a field that has a fraction, and then replies with the sum as text."""
+    """With `increment_id`: HINCRBY also adds to a number that is no 64-bit integer, and then replies with the sum as text."""
     def __init__(
         self,
         *,

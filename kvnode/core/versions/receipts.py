@@ -71,6 +71,11 @@ def latest_request(receipts: bytes) -> int:
     return max([fields[1] for fields in _RECEIPT.iter_unpack(receipts)], default=0)
 
 
+def latest_win(receipts: bytes) -> int:
+    """Return the latest version that one of the receipts' operations wrote, or 0 if none did."""
+    return max([x[3] for x in _RECEIPT.iter_unpack(receipts) if x[2] == Verdict.WON], default=0)
+
+
 def writer_of(receipts: bytes, version: int) -> bytes:
     """Return the write id of the operation that wrote this version, or b"" if it has no receipt."""
     won = (Verdict.WON, version)

@@ -23,7 +23,7 @@ from kvnode.redis.execution.table import (
     read_command,
 )
 from kvnode.redis.procedures.steps import Steps, execute
-from kvnode.redis.protocol.arguments import integer
+from kvnode.redis.protocol.arguments import integer, integer_or_none
 from kvnode.redis.protocol.replies import OK, CommandError, Pairs, Reply, WrongArity
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.keys import (
@@ -47,7 +47,7 @@ from kvnode.redis.typed.named_pops import NamedPop, is_named_pop
 from kvnode.redis.typed.summaries import SIZE_COST, count_members
 from kvnode.redis.values import floats, increments
 from kvnode.redis.values.access import for_writer
-from kvnode.redis.values.rewrites import Target
+from kvnode.redis.values.rewrites import Target, rewrite
 from kvnode.redis.values.stored import Update
 from kvproto.formats.amounts import amount_in, amount_text
 from kvproto.formats.expiry import NEVER
@@ -152,25 +152,46 @@ def hincrby(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     total = None if session.terms.attempt is None else session.terms.attempt.total
     (result,) = yield from key.open_with(key.reads([name], with_versions=total is not None))
     member = key.member_in(name, result)
-    old = amount_in(member.value) if member and total and total.allows_fraction else None
+    old = None  # The field's number, if only HINCRBYFLOAT would take it from a Redis client.
+    if member and total and total.allows_fraction and integer_or_none(member.value) is None:
+        old = amount_in(member.value)
+        if old is None:
+            if amount_in(plain := _float_sum(member.value, b"0")) is None:
+                yield from key.renew()
+                return plain  # It has so many digits that rounding absorbs any increment.
+            yield from _spell_out(key, name)
+            return (yield from hincrby(session, arguments))
     if total is not None and increments.has_counted(result, total):
         if member is None:
             return amount  # Somebody has removed the field since.
         amount = 0  # The field includes it already.
-    elif isinstance(old, Fraction):
-        increments.require_room(int(old), amount)
-    elif member is not None:
+    elif member is not None and old is None:
         increments.require_room(integer(member.value, increments.FIELD_IS_NO_INTEGER), amount)
     target = yield from _prepare_count(key, name, result)
     if total is None:
         return (yield from increments.add(session, target, amount))
-    if not isinstance(old, Fraction):
+    if old is None:
         return (yield from increments.store_total(session, target, total))
     # A counter adds only a fraction to an assigned value that has one.
     yield from increments.store_total(
         session, target, total._replace(amount=Fraction(total.amount))
     )
     return amount_text(old + amount)
+
+
+def _spell_out(key: TypedKey, name: bytes) -> Steps[None]:
+    """Rewrite a number such as 1e-05 in plain digits, to which a counter can add.
+
+    The number stays the same, so a retry need not recognise this write.
+    """
+
+    def plan(stored: bytes | None) -> Steps[Update | None]:
+        yield []
+        if stored is None or amount_in(stored) is not None:
+            return None
+        return Update(_float_sum(stored, b"0"), NEVER)
+
+    yield from rewrite(key.session, Target(key.key, member_key(name), key.watermark), plan)
 
 
 def _prepare_count(key: TypedKey, name: bytes, result: GetResult) -> Steps[Target]:

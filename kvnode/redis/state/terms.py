@@ -28,7 +28,7 @@ class Total(NamedTuple):
     write_id: bytes
     amount: Amount
     allows_fraction: bool = False
-    """Whether HINCRBY also adds to a field that has a fraction."""
+    """Whether HINCRBY also adds to every other number to which HINCRBYFLOAT adds."""
 
 
 class HeldClaims(NamedTuple):
@@ -73,8 +73,8 @@ class Attempt:
 
     @property
     def looks_back(self) -> bool:
-        """Whether it must look for the effect of an earlier attempt."""
-        return self.number > 0 and bool(self.call_id)
+        """Whether it must look for an earlier attempt's effect, or for writes that it yields to."""
+        return bool(self.call_id and (self.number or self.failed_at))
 
     def yields_to(self, timestamp: int) -> bool:
         """Return whether a write with this timestamp was made after the call had failed."""

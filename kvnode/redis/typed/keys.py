@@ -43,7 +43,13 @@ from kvnode.redis.protocol.reply_memory import ELEMENT_COST
 from kvnode.redis.state.session import Session
 from kvnode.redis.state.terms import Attempt
 from kvnode.redis.values.access import checked, for_writer
-from kvnode.redis.values.attempts import OwnWrite, overwrite_during, own_write, repeat_id
+from kvnode.redis.values.attempts import (
+    OwnWrite,
+    last_change,
+    overwrite_during,
+    own_write,
+    repeat_id,
+)
 from kvnode.redis.values.headers import (
     has_members,
     header_in,
@@ -258,7 +264,7 @@ class TypedKey:
             self.stamp_after(result.timestamp)
         value = result.value if result.timestamp > self.watermark else None
         if (attempt := self._attempts.get(name)) is not None:
-            changed_at = max(result.timestamp, self.header.cleared)
+            changed_at = max(last_change(result), self.header.cleared)
             self._own_writes[name] = own_write(
                 attempt, result, value and self.as_shown(value), changed_at
             )
@@ -460,7 +466,10 @@ class TypedKey:
             (read,) = yield from self.run(self.reads([name], with_versions=True))
             last = overwrite_during(attempt, read) if attempt.has_lost_receipt else None
             is_erased = last is not None and (last.is_tombstone or is_increment)
-            is_late = attempt.yields_to(max(read.timestamp, self.header.cleared))
+            changed_at = max(last_change(read), self.header.cleared)
+            if not is_increment and 0 < changed_at <= min(attempt.began, attempt.failed_at):
+                attempt.has_lost_receipt = False  # A counter has no receipts, but it is unchanged.
+            is_late = attempt.yields_to(changed_at)
             if not (is_erased or (is_late and not is_increment)):
                 return None
         seen = yield from read_latest(self.session, target)

@@ -20,6 +20,7 @@ from kvnode.core.messages.events import Failure, GetResult
 from kvnode.core.versions.duplicates import decode_replaced
 from kvnode.core.versions.dvvset import Version
 from kvnode.core.versions.paxos_note import is_proposal, paxos_note_of
+from kvnode.core.versions.receipts import latest_win
 from kvnode.core.versions.types.counter import COUNTER, CounterState
 from kvnode.redis.procedures.driver import Run
 from kvnode.redis.procedures.steps import Steps, with_requests
@@ -124,6 +125,24 @@ def own_write(
     if is_late := attempt.yields_to(changed_at):  # It counts as made, and replaced since.
         attempt.replaced = digest_of(found)
     return OwnWrite(write_id, is_late)
+
+
+def last_change(read: GetResult) -> int:
+    """Return when a record that was read `with_versions` was last written or removed.
+
+    A tombstone's timestamp also rises with the receipt of each conditional write that fails. Every
+    retry makes such a write to bar the earlier attempts, and must not take it for a removal.
+    """
+    if read.value is not None:
+        return read.timestamp
+    return max(map(_written_at, _versions_in(read)), default=read.timestamp)
+
+
+def _written_at(version: Version) -> int:
+    if not is_proposal(version.extension):
+        return version.timestamp
+    _, horizon, receipts = paxos_note_of(version.extension)
+    return max(horizon, latest_win(receipts))  # The horizon covers a plain write before them.
 
 
 def overwrite_during(attempt: Attempt, read: GetResult) -> Version | None:

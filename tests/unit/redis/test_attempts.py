@@ -380,18 +380,74 @@ async def test_no_retry_of_writes_that_ran_as_one_adds_the_member_a_second_time(
         assert [values(each)[0] for each in reversed(again)] == retried
 
 
-@pytest.mark.parametrize(
-    ("allows", "reply", "left"), [(True, b"2.5", b"2.5"), (False, "ERR", b"0.5")]
-)
-async def test_an_integer_is_added_to_a_fraction_only_if_the_client_allows_that(
-    site, allows, reply, left
-):
+def first_increment(site, talk, command, **fields):
     writer = CounterWriter()
-    writer.waiting.append((2, None))
+    writer.waiting.append((amount := int(command.split()[-1]), None))
     write_id = writer.next_write(site.redis.host.wall_ms(), os.urandom).write_id
+    return Call(site, talk, command, increment_id=write_id, total=amount, **fields)
+
+
+@pytest.mark.parametrize("was_counter", [False, True])
+@pytest.mark.parametrize(
+    "stored", [0.5, 1e-5, 1e-30, 1e16, 1e20, 10**19, -1e19, 1e300, ".5", "+5", "0x10"]
+)
+async def test_a_client_adds_an_integer_once_to_every_number_that_takes_a_float(
+    site, stored, was_counter
+):
     async with talking(site) as talk:
-        await talk("HSET k f 0.5")
-        call = Call(
-            site, talk, "HINCRBY k f 2", increment_id=write_id, total=2, allows_fraction=allows
-        )
-        assert [await call(), await call(), *values(await talk("HGET k f"))] == [reply, reply, left]
+        if was_counter:
+            await talk("HINCRBY k f 7")
+        await talk(f"HSET k f {stored} g {stored}")
+        assert values(await talk("HINCRBY k f 16")) == ["ERR"]
+        assert await first_increment(site, talk, "HINCRBY k f 16")() == "ERR"
+        (expected,) = values(await talk("HINCRBYFLOAT k g 16"))
+        call = first_increment(site, talk, "HINCRBY k f 16", allows_fraction=True)
+        found = [await call(), await call(), *values(await talk("HGET k f"))]
+        assert [*map(float, found)] == [float(expected)] * 3
+
+
+@pytest.mark.parametrize("stored", [b"text", b"inf", b"%d" % (2**63 - 1)])
+async def test_a_client_adds_no_integer_to_text_or_beyond_64_bits(site, stored):
+    async with talking(site) as talk:
+        await talk(("HSET", "k", "f", stored))
+        assert await first_increment(site, talk, "HINCRBY k f 1", allows_fraction=True)() == "ERR"
+        assert values(await talk("HGET k f")) == [stored]
+
+
+@pytest.mark.parametrize("is_removed_again", [False, True])
+@pytest.mark.parametrize("lost_attempts", [0, 1, 2])
+@pytest.mark.parametrize(
+    ("fill", "pop", "give_back", "read"),
+    [
+        ("HSET k m 1 x 1", "HDEL k m", "HSETNX k m 1", "HEXISTS k m"),
+        ("HINCRBY k m 1", "HDEL k m", "HSETNX k m 1", "HEXISTS k m"),
+        ("ZADD k 1 m 2 x", "ZREM k m", "ZADD k NX 1 m", "ZCOUNT k 1 1"),
+        ("ZADD k 1 m 2 x", "ZPOPMIN k", "ZADD k NX 1 m", "ZCOUNT k 1 1"),
+        ("SADD k m", "SPOP k", "SADD k m", "SISMEMBER k m"),
+    ],
+)
+async def test_a_member_that_is_given_back_yields_to_a_later_removal_but_not_to_a_retry(
+    site, fill, pop, give_back, read, lost_attempts, is_removed_again
+):
+    async with talking(site) as talk:
+        await talk(fill)
+        is_named = pop.endswith("m")
+        popping = Call(site, talk, pop, known_digest=digest_of(b"old") * is_named)
+        assert await popping()
+        await until(lambda: in_ms(site, -2) > popping.response.hlc)
+        if is_removed_again:
+            await talk(fill, pop)
+        if pop.startswith("Z"):  # Another client's retry leaves only a receipt.
+            await Call(site, talk, "ZADD k XX 5 m", number=1)()
+        await Call(site, talk, give_back, number=lost_attempts, failed_at=popping.response.hlc)()
+        assert values(await talk(read)) == [int(not is_removed_again)]
+
+
+@pytest.mark.parametrize(
+    ("write", "read"), [("HSETNX k m 1", "HEXISTS k m"), ("ZADD k GT 1 m", "ZCARD k")]
+)
+async def test_resolving_a_conditional_write_that_never_arrived_makes_it(site, write, read):
+    async with talking(site) as talk:
+        failed_at = in_ms(site, -5)
+        assert await Call(site, talk, write, number=1, failed_at=failed_at)() == 1
+        assert values(await talk(read)) == [1]
