@@ -40,6 +40,8 @@ Restore: TypeAlias = Callable[[Any], tuple[Argument, ...]]
 _UNCHANGED: Expiry = None, False
 _BLOCK_S = 0.001, 60.0
 """The shortest and the longest time for which one request waits. Redis takes 0 to mean forever."""
+_LEASE_S = 10.0
+"""How long a dead node's lease can delay the write that gives back a counting field."""
 _MISSES_MAX = 3
 """After this many requests, a pop by name removes a changing value that no node can keep."""
 
@@ -275,7 +277,7 @@ class AsyncContainer(HandleAdvice, Generic[K, V]):
                 if (found := await self._complete(pipeline, removed, None)) not in (None, []):
                     write = self._pipeline(restore(found))
                     write.undo(pipeline)
-                    await self._complete(write, only_reply, None)
+                    await self._complete(write, only_reply, _LEASE_S + self._timeout_s(None))
 
         pipeline.can_withdraw = restore is not None
         pop = partial(self._complete, pipeline, lambda each: convert(removed(each)), timeout)
