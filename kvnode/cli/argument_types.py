@@ -18,7 +18,7 @@ from datetime import UTC, tzinfo
 from kvnode.cli.errors import nearest
 from kvproto.formats.expiry import is_unix_time
 from kvproto.text.address import read_address
-from kvproto.text.habits import is_key_pattern, wildcard_position
+from kvproto.text.habits import wildcard_position
 from kvproto.text.url import ClusterURL, read_url
 
 Parser = argparse.ArgumentParser
@@ -74,17 +74,6 @@ def prefix(text: str) -> bytes:
         raise argparse.ArgumentTypeError(
             f"{text!r} looks like a pattern, but a prefix is literal: end it before the *, or "
             "write \\* in quotes if the * is a part of the keys"
-        )
-    return key(text.replace("\\*", "*"))
-
-
-def key_to_delete(text: str) -> bytes:
-    r"""Parse the key of a delete. It is no pattern, and `\*` stands for a literal `*`."""
-    if is_key_pattern(text):
-        raise argparse.ArgumentTypeError(
-            f"{text!r} looks like a pattern, but a delete takes one key: pipe `kvnode keys PREFIX "
-            f"-0` into `xargs -0 -n 1 kvnode delete --`, or write '{text[:-1]}\\*' if the * is a "
-            "part of the key"
         )
     return key(text.replace("\\*", "*"))
 

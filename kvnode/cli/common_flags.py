@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 
 from kvnode.cli.argument_types import Parser, cluster_url, integer, key, seconds
@@ -92,9 +91,9 @@ def timeout(parser: Parser, default: float) -> None:
     )  # fmt: skip
 
 
-def one_key(parser: Parser, read: Callable[[str], bytes] = key) -> None:
+def one_key(parser: Parser) -> None:
     """Add the positional key argument."""
-    parser.add_argument("key", type=read, metavar="K", help="the key")
+    parser.add_argument("key", type=key, metavar="K", help="the key")
 
 
 def local_node(parser: Parser) -> None:

@@ -234,7 +234,7 @@ class AsyncKeys(AsyncCaching, AsyncModifying, AsyncCounters, AsyncExpiry, AsyncI
         """
         if extra or unknown:
             raise wrong_call("put", unknown)
-        if timeout is not None and ttl is None:
+        if timeout is not None and ttl is None and not keep_ttl:
             validation.refuse_timeout_as_ttl(timeout)
         operation = validation.put(
             self._name,

@@ -157,7 +157,7 @@ def inclusive(start: int | None, stop: int | None) -> tuple[int, int]:
         raise InvalidRequest(
             "a stop of 0 includes the first item in Redis, but selects nothing in a slice: use "
             "range(0, 1) or trim(0, 1) for the first item, and clear() to remove all. The start "
-            "comes before the stop, also with reverse=True"
+            "comes before the stop, also with reverse=True. If 0 is meant, pass start=None"
         )
     start, stop = (None if each is None else index_of(each) for each in (start, stop))
     return (1, 0) if stop == 0 else (start or 0, -1 if stop is None else stop - 1)

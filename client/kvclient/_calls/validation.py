@@ -27,7 +27,7 @@ from kvclient.bounds import KEY_BYTES, KEYSPACE_BYTES, TIMEOUT_S, TTL_S, VALUE_B
 from kvclient.errors import InvalidRequest
 from kvproto import kv_pb2 as pb
 from kvproto.policy.counter_writers import TOTAL_MAX
-from kvproto.text.habits import TTL_LIKE_TIMEOUT_S, is_key_pattern, wildcard_position
+from kvproto.text.habits import TTL_LIKE_TIMEOUT_S, wildcard_position
 
 Key: TypeAlias = str | bytes
 Value: TypeAlias = bytes | bytearray | memoryview
@@ -145,7 +145,7 @@ def deletes(
     keys = _checked_keys(keys, collection)
     if not isinstance(keys, Iterator):
         for key in keys:
-            _refuse_pattern(key)
+            _refuse_pattern(key, collection)
     quorum("w", w)
     consistency_level(consistency, w)
     return (
@@ -218,13 +218,14 @@ def prefix_bytes(prefix: Key | None) -> bytes:
     return literal
 
 
-def _refuse_pattern(key: Key) -> None:
+def _refuse_pattern(key: Key, collection: bytes) -> None:
     """Raise InvalidRequest if the key of a delete is meant to select several keys."""
-    if isinstance(key, str) and is_key_pattern(key) and not isinstance(key, StoredKey):
+    if isinstance(key, str) and key[-2:] in ("*", ":*", "/*") and not isinstance(key, StoredKey):
+        prefix = f"prefix={key[:-1]!r}"
+        advice = f"delete_range({prefix})" if collection else f"delete_many(db.keys({prefix}))"
         raise InvalidRequest(
-            f"{key!r} looks like a pattern, but a delete takes literal keys: use "
-            f"delete_many(db.keys(prefix={key[:-1]!r})), or pass bytes if the * is a part of "
-            "the key"
+            f"{key!r} looks like a pattern, but a delete takes literal keys: use {advice}, or pass "
+            "bytes if the * is a part of the key"
         )
 
 
@@ -481,7 +482,7 @@ def delete(
     collection: bytes = b"",
 ) -> Operation:
     """Build a delete. The connection sets its deadline."""
-    _refuse_pattern(key)
+    _refuse_pattern(key, collection)
     given, flags = explicit_context(context)
     name = _name_of(collection, key)
     level = consistency_level(consistency, w)

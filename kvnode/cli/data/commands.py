@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable
 from pathlib import Path
 
 from kvnode.cli import common_flags as flags
@@ -11,14 +10,13 @@ from kvnode.cli.argument_types import (
     Parser,
     integer,
     key,
-    key_to_delete,
     prefix,
     seconds_or_never,
 )
 from kvnode.cli.arguments import Command
 
 
-def _request(parser: Parser, read_key: Callable[[str], bytes] = key) -> None:
+def _request(parser: Parser) -> None:
     flags.cluster(parser)
     flags.keyspace(parser)
     flags.timeout(parser, 5.0)
@@ -29,7 +27,7 @@ def _request(parser: Parser, read_key: Callable[[str], bytes] = key) -> None:
         metavar="C",
         help="the collection (a named, sorted group of keys) that contains key K",
     )
-    flags.one_key(parser, read_key)
+    flags.one_key(parser)
 
 
 def _get(parser: Parser) -> None:
@@ -56,8 +54,8 @@ def _get(parser: Parser) -> None:
     )  # fmt: skip
 
 
-def _write(parser: Parser, read_key: Callable[[str], bytes] = key) -> None:
-    _request(parser, read_key)
+def _write(parser: Parser) -> None:
+    _request(parser)
     flags.consistency(parser)
     flags.quorum(parser, "w", "acknowledge the write")
 
@@ -110,7 +108,7 @@ def _put(parser: Parser) -> None:
 
 
 def _delete(parser: Parser) -> None:
-    _write(parser, key_to_delete)
+    _write(parser)
     # The option is accepted so that the command can explain why it makes no sense here.
     parser.add_argument("--if-absent", action="store_true", help=argparse.SUPPRESS)
     _conditions(parser)

@@ -24,7 +24,7 @@ from kvnode.cli.data.resolution import VOTES_NOTE, shown_outcomes, shown_rule
 from kvnode.cli.errors import CONDITION_FAILED, FAILED, CommandError, UsageError
 from kvnode.reports.sibling_outcomes import resolve_of
 from kvproto.text.formatting import printable
-from kvproto.text.habits import TTL_LIKE_TIMEOUT_S
+from kvproto.text.habits import TTL_LIKE_TIMEOUT_S, wildcard_position
 
 _INPUT_MAX = 64 * 1024 * 1024
 """The maximum number of bytes read for a value, so that a source such as @/dev/zero cannot exhaust
@@ -107,6 +107,12 @@ def delete(arguments: Arguments) -> int:
         raise UsageError("--raw needs --if-value")
     condition = conditional.condition_of(arguments, partial(_value, is_raw=arguments.raw))
     with opened(arguments) as keys:
+        is_pattern = wildcard_position(os.fsdecode(arguments.key)) is not None
+        if is_pattern and condition is None and arguments.key not in keys:
+            raise CommandError(
+                f"key '{printable(arguments.key)}' not found, and a delete takes no pattern: pipe "
+                "`kvnode keys PREFIX -0` into `xargs -0 -n 1 kvnode delete --`"
+            )
         expect_write("the delete")
         if condition is not None:
             conditional.delete(keys, arguments, condition)

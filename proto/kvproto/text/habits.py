@@ -14,8 +14,3 @@ def wildcard_position(prefix: str) -> int | None:
     """Return the index of the first `*` that is at either end, or next to a `:` or `/`."""
     found = _WILDCARD.search(prefix) if "*" in prefix else None
     return None if found is None else found.start()
-
-
-def is_key_pattern(key: str) -> bool:
-    """Return whether a key is `*`, or ends in `:*` or `/*`."""
-    return key[-2:] in ("*", ":*", "/*")

@@ -69,6 +69,9 @@ def test_commands_for_keys_point_out_collections(up, run, monkeypatch):
         assert (status, out, "--in room:7" in errors) == (0, expected, True)
     assert "kvnode range room:7 --delete" in run("delete", "room:7")[2]
     assert run("delete", "room:8")[2] == ""
+    for key in ("user:*", "session_*", "user:*:cart", r"a\*"):
+        statuses = [run(*words)[0] for words in (("put", key, "v"), *[("delete", key)] * 2)]
+        assert statuses == [0, 0, 1]  # An absent key of that form is taken for a pattern.
     assert run("count", "--in", "room:7") == (0, "2\n", "")
 
 

@@ -97,13 +97,6 @@ def test_a_put_leaves_the_long_timeout_of_a_url_to_the_client(run, fake):
     assert (fake.asked[0][1], fake.asked[2][2]["timeout"]) == (600, None)
 
 
-@pytest.mark.parametrize("key", ["*", "user:*", "user/*"])
-def test_a_delete_refuses_a_pattern_unless_it_is_escaped(run, fake, key):
-    assert (run("delete", key, *SEEDS)[0], fake.asked) == (2, [])
-    assert run("delete", key.replace("*", r"\*"), *SEEDS)[0] == 0
-    assert fake.asked[2][0] == key.encode()
-
-
 def test_put_reports_a_missing_file_before_connecting(run: Run, fake: FakeClient) -> None:
     assert run("put", "k", "@missing", *SEEDS) == (
         1, "", "kvnode: file not found: missing; pass --raw to use @missing literally\n",

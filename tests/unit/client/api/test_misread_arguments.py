@@ -48,8 +48,9 @@ def test_a_star_within_a_word_is_literal(db):
 @pytest.mark.parametrize("pattern", ["*", "user:*", "user/*"])
 def test_a_delete_refuses_a_pattern_unless_it_is_bytes(db, pattern):
     db.put_many({"first": b"v", pattern: b"v"})
-    for keys in (db, db.as_text(), db.collection("c")):
-        with pytest.raises(InvalidRequest, match="delete_many"):
+    calls = (db, "delete_many"), (db.as_text(), "delete_many"), (db.collection("c"), "delete_range")
+    for keys, instead in calls:
+        with pytest.raises(InvalidRequest, match=instead):
             keys.delete(pattern)
         with pytest.raises(InvalidRequest):
             del keys[pattern]
