@@ -50,6 +50,7 @@ SAFE = {
     "or kvclient.DELETE to delete the key": "it first says how to keep the value",
     "which was not deleted: delete its entries": "the user asked to delete that name",
     "it would drop stored fields that its classes lack": "it first says how to keep them",
+    "and clear() to remove all": "it first says how to keep the first item",
     "Move a node's data to other nodes and remove it": "what the command does",
     "Kill nodes and delete their data": "what the command does, and only in a local cluster",
     "name the members that are permanently lost": "one that answers is refused",

@@ -88,11 +88,11 @@ def _changes_to(topology: Topology, wanted: Sequence[Member]) -> list[SetNode]:
 def _exposure(topology: Topology, lists: Sequence[PreferenceList]) -> tuple[_Exposure, int]:
     """Return the exposure, and the number of partitions that add to it."""
     hosts = {member.number: host_of(member.address) for member in topology.members}
-    writes = {
+    writes = dict.fromkeys(
         (each.n, each.w, Scope(member.region, each.consistency))
         for each in topology.keyspaces
         for member in topology.members
-    }
+    )
     alone = wholes = exposed = 0
     for owners, partitions in Counter(lists).items():
         before = alone

@@ -35,6 +35,7 @@ NOT_DATA_CALLS = {
     "as_codec", "as_json", "as_model", "as_text", "collection", "decoded", "hash", "hyperloglog",
     "keyspace", "list", "set", "sorted_set", "start_session", "stored", "Listing.__iter__",
     # These belong to the object, and not to its data.
+    "__getattr__",
     "__init__", "__reduce__", "__repr__", "close", "Client.__enter__", "Client.__exit__",
     # These only read one row of `keys`.
     "Collection.__bool__", "TypedCollection.__bool__",

@@ -96,7 +96,7 @@ def test_one_caller_in_each_region_computes_even_for_longer_than_its_lease(clust
         assert at_once(get, clients * 3) == [region] * 9
         assert computed == [region]
         clients[0].delete("page")
-        clients[1].get_or_set("page", compute, wait=600)  # The lock has been released.
+        clients[1].as_text().get_or_set("page", compute, wait=600)  # The lock has been released.
         assert computed == [region] * 2
 
 

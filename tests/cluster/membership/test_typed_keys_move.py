@@ -6,6 +6,7 @@ import pytest
 
 import kvclient
 from kvclient.testing import Cluster
+from tests.support.clients.listings import plain_rows
 from tests.support.processes.commands import run
 from tests.support.processes.nodes import wait_for_topology
 from tests.support.scale import scaled
@@ -31,7 +32,7 @@ def test_typed_keys_survive_rebalancing_a_restore_and_an_import(tmp_path):
         assert typed_data.contents(carts) == before
         assert list(carts.collections()) == [b"hash"]
         assert carts.count() == len(before) + 1
-        assert dict(carts.items()) == {b"replaced": b"a value"}
+        assert dict(plain_rows(carts.items())) == {b"replaced": b"a value"}
         with pytest.raises(kvclient.WrongType):
             carts.get("queue")
         assert "sorted_set\tranking\n" in run(cluster, "keys", "--types", "--keyspace", "carts")

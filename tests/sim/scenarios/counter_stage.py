@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from unittest.mock import patch
 
+from kvnode.core.requests.quorum.write_coordinator import WriteCoordinator
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits
 from tests.sim.checks import healing
@@ -28,8 +29,12 @@ STRICT, SLOPPY = Keyspace(name="default", sloppy=False), Keyspace(name="default"
 
 @contextmanager
 def staging():
-    """Set up the short times that a `CounterStage` needs."""
+    """Set up the short times that a `CounterStage` needs.
+
+    A history also chooses each increment's coordinator, which outside a stage only a failure does.
+    """
     with (
+        patch.object(WriteCoordinator, "_preferred", lambda *_: None),
         patch.object(healing, "_WAIT_US", 30 * SECOND_US),
         knobs.tuned(SHORT_KNOBS | {"core COUNTER_WRITERS_KEPT": 1}),
     ):

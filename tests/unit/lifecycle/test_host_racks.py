@@ -8,8 +8,8 @@ import shutil
 import pytest
 
 from kvnode.lifecycle import cluster_key
-from tests.unit.core.ring.test_racks import cluster, racks, settings
-from tests.unit.lifecycle.test_opening import hold_something, open_in
+from tests.unit.core.ring.hosts import cluster, racks, settings
+from tests.unit.lifecycle.stores import hold_something, open_in
 
 SIX = "a a b b c c"
 

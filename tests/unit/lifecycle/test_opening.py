@@ -11,12 +11,10 @@ import pytest
 from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
 from kvnode.core.replica.hash_trees import trees_of
-from kvnode.core.ring.topology import FIRST_EPOCH, Consistency, Keyspace
-from kvnode.lifecycle.cluster_key import create, load
-from kvnode.lifecycle.opening import OpenedStore, open_node
+from kvnode.core.ring.topology import Consistency, Keyspace
+from kvnode.lifecycle.cluster_key import load
 from kvnode.lifecycle.startup import _known_topology
 from kvnode.runtime.peers.handshakes import new_hello
-from kvnode.runtime.peers.local_member import LocalMember
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.runtime.topology_codec import encode_topology
@@ -27,60 +25,13 @@ from kvnode.storage.old_stores import old_stores
 from kvnode.storage.port import StorageDamaged
 from kvnode.storage.rebuild import REBUILDS_MAX, rebuild
 from kvnode.storage.rocks import Tuning
-from kvproto import peer_pb2
 from tests.support.core.topologies import born_in_regions
 from tests.support.fakes.faulty_engine import FaultyEngine
-from tests.support.fakes.pump import FakePump
-from tests.support.members import blocking_sync
 from tests.support.stores import flip_bit, newest
 from tests.unit.core.builders import topology
+from tests.unit.lifecycle.stores import BORN, found, hold_something, member_of, open_in
 
 pytestmark = pytest.mark.slow
-
-BORN = config.default_config(4, 7001)
-
-
-def open_in(directory: Path, settings: config.ClusterConfig = BORN) -> OpenedStore:
-    directory.mkdir(exist_ok=True)
-    birth = load(directory) if (directory / "cluster.key").exists() else create(directory)
-    folder = DataDirectory.open(directory / "n1", cluster_id=birth.cluster_id.hex(), node_id="n1")
-    try:
-        return open_node(
-            node_id="n1",
-            config=settings,
-            cluster_key=birth,
-            folder=folder,
-            incarnation=7,
-            sync_journal=None,
-            is_restored=False,
-            report=[].append,
-        )
-    finally:
-        folder.close()
-
-
-def member_of(opened: OpenedStore) -> LocalMember:
-    parts = opened.node, opened.identity, opened.peers, opened.engine, FakePump()
-    return LocalMember(*parts, sync=blocking_sync(opened.engine), on_topology=lambda: None)
-
-
-def found(opened: OpenedStore) -> OpenedStore:
-    """Send the node the first topology from all its peers, as if the cluster had bootstrapped."""
-    founded = replace(opened.node.topology, epoch=FIRST_EPOCH)
-    local = member_of(opened)
-    for peer in founded.members[1:]:
-        frame = peer_pb2.PeerFrame(topology=encode_topology(founded))
-        frame.hello.node = peer.id
-        local.headers.take(frame)
-    return opened
-
-
-def hold_something(opened: OpenedStore) -> None:
-    found(opened)
-    batch = WriteBatch()
-    batch.put(Family.RECORDS, encode_key("default", b"k"), b"1")
-    opened.engine.write(batch)
-    opened.engine.close()
 
 
 def _cluster_id(tmp_path: Path) -> str:

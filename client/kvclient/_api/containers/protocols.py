@@ -69,7 +69,7 @@ class _NameSet(Set[V]):
 
     def _operand(self, other: Iterable[Any]) -> Set[Any]:
         """Return the members of another operand in the form in which this set returns its own."""
-        require_several(other, "expected an iterable of members, such as another key's handle")
+        require_several(other, "expected an iterable of members, such as a set or a handle")
         if isinstance(other, _NameSet) and other._codec.name is self._codec.name:  # noqa: SLF001
             return other  # A large key need not be read.
         return self._converted(other)

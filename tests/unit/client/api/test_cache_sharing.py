@@ -14,13 +14,12 @@ import pytest
 
 import kvclient
 from kvclient._api.async_cache_miss import AsyncCacheMiss, range_marker
-from kvclient._routing.kinds import DELETE, GET
+from kvclient._routing.kinds import GET
 from kvclient._routing.operation import Operation
 from kvnode.core.keys import encode_key, is_cache_lock
 from kvnode.core.ring.rights import Right, Role, User
 from tests.support.fakes.cache_nodes import AsyncCacheConnection, CacheConnection, CacheNodes
-
-READERS = 20
+from tests.unit.client.api.cache_sources import Source, fetch
 
 
 @pytest.fixture(params=["", "eu"], ids=["global", "local"])
@@ -36,65 +35,6 @@ def client(nodes):
 
 def blocking_client(nodes):
     return kvclient.Keyspace(CacheConnection(nodes), "default", None)
-
-
-class Source:
-    """A number that grows with each invalidation, and the record of the reads and computations."""
-
-    def __init__(self, nodes, *, compute_s=0.5, invalidated=b"k"):
-        self.nodes, self.compute_s, self.invalidated = nodes, compute_s, invalidated
-        self.number = self.computations = self.running = self.most = 0
-        self.durations = []
-
-    def invalidate(self):
-        self.number += 1
-        self.nodes.apply(Operation("default", self.invalidated, DELETE))
-
-    def begin(self):
-        self.computations, self.running = self.computations + 1, self.running + 1
-        self.most = max(self.most, self.running)
-        return b"%d" % self.number
-
-    async def compute(self):
-        value = self.begin()
-        try:
-            await asyncio.sleep(self.compute_s)
-        finally:
-            self.running -= 1
-        return value
-
-    def compute_blocking(self):
-        value = self.begin()
-        self.nodes.sleep(self.compute_s)
-        self.running -= 1
-        return value
-
-    async def read(self, get):
-        began, least = self.nodes.loop.time(), self.number
-        assert int(await get()) >= least
-        self.durations.append(self.nodes.loop.time() - began)
-
-    def run(self, get, *, seconds=2.5, pause_s=0.01):
-        """Let all readers call `get` again and again, with four invalidations a second."""
-
-        async def keep_reading(start_s):
-            await asyncio.sleep(start_s)
-            while self.nodes.loop.time() < seconds:
-                await self.read(get)
-                await asyncio.sleep(pause_s)
-
-        async def main():
-            readers = asyncio.gather(*(keep_reading(n / 50) for n in range(READERS)))
-            while not (await asyncio.wait([readers], timeout=0.25))[0]:
-                self.invalidate()
-            await readers
-
-        self.nodes.run(main())
-
-    def assert_shared(self, longest_s=1.4):
-        assert self.most == 1
-        assert max(self.durations) < longest_s
-        assert len(self.durations) > 4 * self.computations
 
 
 def stored(nodes, name=b"k"):
@@ -226,10 +166,6 @@ def test_a_shared_result_is_hidden_needs_the_right_for_its_key_and_expires(nodes
     assert stored(nodes, name)
     nodes.loop.now += 6
     assert stored(nodes, name) is None
-
-
-async def fetch():
-    return b"v"
 
 
 class Fetcher:

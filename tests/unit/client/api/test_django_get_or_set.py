@@ -12,7 +12,7 @@ from kvclient import django as backend
 from kvclient._api.cache_store import CacheClient
 from kvclient._calls.keyspace_view import KeyspaceView
 from tests.support.fakes.cache_nodes import CacheConnection, CacheNodes
-from tests.unit.client.api.test_cache_sharing import Source, fetch
+from tests.unit.client.api.cache_sources import Source, fetch
 
 
 @pytest.fixture
