@@ -2,7 +2,8 @@
 
     python -m tests.released [PYTEST ARGUMENTS]
 
-A test that fails shows a break, unless explained.toml says why released programs do not notice it.
+A test that fails shows a break. explained.toml lists those that released programs do not notice,
+and those that the changelog announces.
 """
 
 import shutil
