@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from functools import partial
 
 import pytest
 
@@ -102,7 +103,7 @@ def test_calls_fail_promptly_while_all_nodes_are_downgraded_and_work_after_the_u
     for key in KEYS:
         db.put(key, b"v")
     restart("0.7.0")
-    for call in (db.get, db.hash("h").get, lambda key, **x: db.put(key, b"w", **x)):
+    for call in (db.get, db.hash("h").get, partial(db.put, value=b"w", ttl=60)):
         with pytest.raises(kvclient.Unavailable, match=r"0\.7\.0"):
             call("k", timeout=FOREVER)
     assert all(map(is_untouched, cluster.nodes))
