@@ -357,7 +357,7 @@ COMMANDS: dict[str, Callable[[User], bool]] = {
     "get": lambda user: user.read("get", "old07") == "7",
     "get --explain": lambda user: "7" in user.read("get", "old07", "--explain"),
     "ttl": lambda user: bool(user.read("ttl", "old07")),
-    "put": _changes_key("put", "2", leaves=b"2"),
+    "put": _changes_key("put", "2", "--ttl", "never", leaves=b"2"),
     "incr": _changes_key("incr", leaves=b"2"),
     "touch": _changes_key("touch", "--ttl", "3600", leaves=b"1"),
     "delete": _changes_key("delete", leaves=None),
