@@ -528,12 +528,19 @@ def _order(
 
 
 def _first_ready(order: tuple[NodeConnection, ...], operation: Operation) -> NodeConnection | None:
+    """Choose the first node that is ready, and start connecting to the idle ones before it.
+
+    Rival operations of new clients would miss each other on different nodes, so they wait for a
+    first connection. Conditional ones need not, because any node passes them to their proposer.
+    """
+    must_wait = operation.kind.needs_first_replica and not operation.kind.is_conditional
+    worst = ConnectionState.CONNECTING if must_wait else _READY
     for connection in order:
-        if connection.state is _READY:
-            if connection not in operation.others and connection not in operation.refused:
-                return connection
-        elif connection.state is ConnectionState.IDLE:
+        if connection.state is ConnectionState.IDLE:
             connection.dial()
+        is_tried = connection in operation.others or connection in operation.refused
+        if connection.state <= worst and not is_tried:
+            return connection
     return None
 
 

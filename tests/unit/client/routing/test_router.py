@@ -29,6 +29,20 @@ def test_idle_owner_starts_connecting_while_a_ready_one_is_chosen(bench: Bench) 
     assert bench.dialled == ["n1"]
 
 
+@pytest.mark.parametrize("state", [ConnectionState.IDLE, ConnectionState.CONNECTING])
+@pytest.mark.parametrize("kind", [kinds.FILL, kinds.TOUCH], ids=["fill", "touch"])
+def test_write_with_rivals_waits_for_its_first_replica_to_connect_until_that_is_suspected(
+    bench: Bench, kind: kinds.Kind, state: ConnectionState
+) -> None:
+    first, second, _ = bench.connections
+    first.state = state
+    write = bench.submit(Operation("default", b"k", kind, value=b"v"))
+    assert write.connection is first
+    assert bench.dialled == ["n1"] * (state is ConnectionState.IDLE)
+    bench.advance(1.5 * bench.bounds.silence_ms / 1000)
+    assert write.connection is second
+
+
 def test_connecting_node_is_preferred_to_a_suspected_one(bench: Bench) -> None:
     states = (ConnectionState.SUSPECTED, ConnectionState.DOWN, ConnectionState.CONNECTING)
     for connection, state in zip(bench.connections, states, strict=True):
