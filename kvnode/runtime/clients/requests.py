@@ -79,6 +79,8 @@ class Write(NamedTuple):
     region: str = ""
     until: int = 0
     """If set, the write is refused rather than given a later timestamp."""
+    commit: int = 0
+    """If set, each replica stores all writes of the batch that have this number, or none."""
     moment: Moment = PRESENT
 
 
