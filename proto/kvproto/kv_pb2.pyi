@@ -200,6 +200,8 @@ class _FlagEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Flag.ValueType],
     """
     PUT_JOIN: _Flag.ValueType  # 256
     """Only between nodes: `value` is a state to merge, such as the header of a typed key."""
+    PUT_REWRITE: _Flag.ValueType  # 512
+    """Only between nodes: `value` begins with the receipts that a put or delete of a member keeps."""
 
 class Flag(_Flag, metaclass=_FlagEnumTypeWrapper): ...
 
@@ -229,6 +231,8 @@ result. kvproto/formats/conditional.py describes both formats.
 """
 PUT_JOIN: Flag.ValueType  # 256
 """Only between nodes: `value` is a state to merge, such as the header of a typed key."""
+PUT_REWRITE: Flag.ValueType  # 512
+"""Only between nodes: `value` begins with the receipts that a put or delete of a member keeps."""
 Global___Flag: _TypeAlias = Flag  # noqa: Y015
 
 class _Confidence:

@@ -336,7 +336,7 @@ class Replica(RecordStore):
         key, operation, now_ms = write.key, write.operation, write.moment.at_ms or self.wall_ms
         # A full disk accepts a delete, but not the counter that the delete may turn out to have
         # missed. Repeating the delete would therefore never reset the counter.
-        may_miss_counter = self.refuses is not None and type(operation) is Delete
+        may_miss_counter = self.refuses is not None and operation.frees_space
         is_usual = now < write.deadline_us and not may_miss_counter
         if is_usual and (applied := self._coordinate_single(write, now_ms)) is not None:
             return applied

@@ -10,6 +10,10 @@ ballot. The note is stored in `Version.extension`, before the list of replaced w
 Integers are big-endian, so ballots compare correctly as bytes. kvnode.core.versions.receipts
 describes the receipts and the horizon.
 
+A *rewrite* (kvnode.core.writes.rewrite) is a plain write, and no proposal. Its note has no ballot:
+
+    u8 5 | u64 horizon | u16 bytes of receipts | receipts
+
 Invariant: a merged record has at most one proposal, the one with the highest ballot and dot. Like
 the rule for duplicates, this converges, but is not associative beside plain writes.
 """
@@ -20,7 +24,7 @@ import struct
 from typing import NamedTuple, NewType
 
 from kvnode.core.versions.dvvset import Dot, Version
-from kvnode.core.versions.receipts import latest_request
+from kvnode.core.versions.receipts import RECEIPT_BYTES, latest_request
 
 Ballot = NewType("Ballot", bytes)
 """An encoded Paxos ballot for the keys of one partition."""
@@ -28,6 +32,9 @@ Ballot = NewType("Ballot", bytes)
 _TAG = b"\x04"
 _BALLOT = struct.Struct(">QQQ")
 _HEAD = struct.Struct(f">c{_BALLOT.size}sQH")
+_REWRITE_TAG = b"\x05"
+_REWRITE_HEAD = struct.Struct(">cQH")
+_HEAD_BYTES = {_TAG: _HEAD.size, _REWRITE_TAG: _REWRITE_HEAD.size}
 BALLOT_BYTES = _BALLOT.size
 NO_BALLOT = Ballot(bytes(BALLOT_BYTES))
 """A ballot that is lower than that of any proposal."""
@@ -37,6 +44,13 @@ class PaxosNote(NamedTuple):
     """The Paxos state that a proposal carries."""
 
     ballot: Ballot
+    horizon: int
+    receipts: bytes
+
+
+class RewriteNote(NamedTuple):
+    """The Paxos state that a rewrite has taken over from the version that it replaced."""
+
     horizon: int
     receipts: bytes
 
@@ -77,11 +91,34 @@ def encode_paxos_note(note: PaxosNote) -> bytes:
     return _HEAD.pack(_TAG, note.ballot, note.horizon, len(note.receipts)) + note.receipts
 
 
+def is_rewrite(extension: bytes) -> bool:
+    """Return whether a version's `extension` field marks it as the result of a rewrite."""
+    return extension[:1] == _REWRITE_TAG
+
+
+def rewrite_note_of(data: bytes) -> RewriteNote:
+    """Decode the note of a rewrite from the start of `data`.
+
+    Raises:
+        ValueError: The data does not begin with a complete note.
+    """
+    if is_rewrite(data) and len(data) >= (at := _REWRITE_HEAD.size):
+        _, horizon, size = _REWRITE_HEAD.unpack_from(data)
+        if len(data) >= at + size and not size % RECEIPT_BYTES:
+            return RewriteNote(horizon, data[at : at + size])
+    raise ValueError("a rewrite must begin with a horizon and complete receipts")
+
+
+def encode_rewrite_note(note: RewriteNote) -> bytes:
+    """Encode a rewrite's note for the start of a version's `extension` field."""
+    return _REWRITE_HEAD.pack(_REWRITE_TAG, note.horizon, len(note.receipts)) + note.receipts
+
+
 def without_paxos_note(extension: bytes) -> bytes:
-    """Return a version's `extension` field without the note of a proposal, if it has one."""
-    if extension[:1] != _TAG:
+    """Return a version's `extension` field without the note of a proposal or a rewrite."""
+    if (head := _HEAD_BYTES.get(extension[:1])) is None:
         return extension
-    return extension[_HEAD.size + int.from_bytes(extension[_HEAD.size - 2 : _HEAD.size]) :]
+    return extension[head + int.from_bytes(extension[head - 2 : head]) :]
 
 
 def latest_stamp(version: Version) -> int:

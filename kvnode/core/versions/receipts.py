@@ -24,6 +24,7 @@ RECEIPT_MS = 60_000
 """The age in ms at which a receipt is dropped by the key's next conditional write."""
 
 _RECEIPT = struct.Struct("<16sQBQq")
+RECEIPT_BYTES = _RECEIPT.size
 
 
 class Receipt(NamedTuple):

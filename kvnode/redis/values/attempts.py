@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 from kvnode.core.messages.events import Failure, GetResult
 from kvnode.core.versions.duplicates import decode_replaced
 from kvnode.core.versions.dvvset import Version
-from kvnode.core.versions.paxos_note import is_proposal, paxos_note_of
+from kvnode.core.versions.paxos_note import is_proposal, is_rewrite, paxos_note_of
 from kvnode.core.versions.receipts import latest_win
 from kvnode.core.versions.types.counter import COUNTER, CounterState
 from kvnode.redis.procedures.driver import Run
@@ -149,6 +149,8 @@ def overwrite_during(attempt: Attempt, read: GetResult) -> Version | None:
     """Return a record's newest version, if a plain put or delete has made it during the call."""
     last = max(_versions_in(read), key=lambda one: one.timestamp, default=None)
     if last is None or last.type_tag == COUNTER.tag or last.timestamp <= attempt.began:
+        return None
+    if is_rewrite(last.extension):  # It stands for a conditional write.
         return None
     # A Paxos round that changes nothing proposes a plain version again, without any receipt.
     return None if is_proposal(last.extension) and paxos_note_of(last.extension).receipts else last

@@ -46,6 +46,7 @@ from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.join import Join
 from kvnode.core.writes.operation import Operation
 from kvnode.core.writes.put import Put
+from kvnode.core.writes.rewrite import Rewrite
 from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.batches import BatchHost, Op, PendingBatch, Submitter
 from kvnode.runtime.clients.conditional_calls import (
@@ -269,7 +270,7 @@ class _Preparer:
         timestamp = self._clock.tick(now_ms) if request.timestamp is None else request.timestamp
         if 0 < request.until < timestamp:
             raise InvalidOperation(EXPIRED, ErrorCode.TIMEOUT, Reason.ATTEMPT_EXPIRED)
-        if type(request.key) is MemberKey and type(operation) in (Put, Join):
+        if type(request.key) is MemberKey and type(operation) in (Put, Rewrite, Join):
             validator.require_timely(request.began_ms or ms_of_hlc(timestamp), now_ms)
         return validator.build_write(
             op_id, keyspace, request.key, request.collection, request.w, self._deadline_us,

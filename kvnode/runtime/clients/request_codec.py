@@ -30,6 +30,7 @@ from kvnode.core.messages.events import (
 )
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.typed_keys import MemberKey
+from kvnode.core.versions.paxos_note import encode_rewrite_note, rewrite_note_of, without_paxos_note
 from kvnode.core.versions.types.blob import BLOB
 from kvnode.core.versions.types.table import TYPES
 from kvnode.core.writes.conditional import Conditional
@@ -37,6 +38,7 @@ from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.join import Join
 from kvnode.core.writes.operation import Operation
 from kvnode.core.writes.put import Delete, Put
+from kvnode.core.writes.rewrite import Rewrite, RewriteDelete
 from kvnode.core.writes.touch import Touch
 from kvnode.runtime.clients.columns import DIGESTS, GETS, PUTS, columns_of, named
 from kvnode.runtime.clients.validation import (
@@ -83,6 +85,19 @@ def _join(value: bytes, _: int) -> Join:
     return Join(value)
 
 
+def _rewrite(kind: type[Rewrite], value: bytes, _: int) -> Rewrite:
+    try:
+        return kind(rewrite_note_of(value), without_paxos_note(value))
+    except ValueError as exc:
+        raise InvalidOperation(str(exc)) from exc
+
+
+def _forwarded_value(operation: Operation) -> bytes:
+    if isinstance(operation, Rewrite):
+        return encode_rewrite_note(operation.note) + operation.value
+    return operation.value
+
+
 _OPERATIONS: tuple[tuple[int, type[Operation], Callable[[bytes, int], Operation]], ...] = (
     (0, Put, Put),
     (kv_pb2.PUT_EXPLICIT, Put, partial(Put, is_explicit=True)),
@@ -92,12 +107,15 @@ _OPERATIONS: tuple[tuple[int, type[Operation], Callable[[bytes, int], Operation]
     (kv_pb2.PUT_TOUCH, Touch, _touch),
     (kv_pb2.PUT_CONDITIONAL, Conditional, _conditional),
     (kv_pb2.PUT_JOIN, Join, _join),
+    (kv_pb2.PUT_REWRITE, Rewrite, partial(_rewrite, Rewrite)),
+    (kv_pb2.PUT_REWRITE | kv_pb2.PUT_DELETE, RewriteDelete, partial(_rewrite, RewriteDelete)),
 )
 """Each write operation's flags, its type, and how it is built from a value and an expiry."""
 
 # These are copied because an attribute of the generated module is slow to look up.
 _IN_COLLECTION, _EXPLICIT = int(kv_pb2.IN_COLLECTION), int(kv_pb2.PUT_EXPLICIT)
 _CONDITIONAL, _DELETE = int(kv_pb2.PUT_CONDITIONAL), int(kv_pb2.PUT_DELETE)
+_NODES_ONLY = int(kv_pb2.PUT_JOIN | kv_pb2.PUT_REWRITE)
 _DIRECT, _EXPLAIN = int(kv_pb2.GET_DIRECT), int(kv_pb2.GET_EXPLAIN)
 
 _BUILDERS = {flags: build for flags, _, build in _OPERATIONS}
@@ -211,7 +229,7 @@ def decode_puts(
                 key = MemberKey(key)
             elif build is _increment and b"." in value:  # Only the fields of hashes have fractions.
                 raise InvalidOperation(_NO_TOTAL)
-            elif build is _join and not is_forwarded:
+            elif flags & _NODES_ONLY and not is_forwarded:
                 raise InvalidOperation(
                     f"flags {flags} are reserved for nodes", reason=Reason.UNSUPPORTED_FLAGS
                 )
@@ -280,8 +298,8 @@ def encode_forwards(
         flags = _FLAGS_OF[type(operation)] | operation.is_explicit * _EXPLICIT
         rows.append((
             write.id, keyspaces.setdefault(write.keyspace.name, len(keyspaces)), entry or name,
-            flags | _IN_COLLECTION if entry else flags, operation.value, operation.expires_ms,
-            validator.signed_context(write), write.write_id, write.timestamp,
+            flags | _IN_COLLECTION if entry else flags, _forwarded_value(operation),
+            operation.expires_ms, validator.signed_context(write), write.write_id, write.timestamp,
             write.w if write.scope is None else write.scope.needed,
             max(1, (write.deadline_us - now) // 1_000), name if entry else b"",
         ))  # fmt: skip

@@ -42,6 +42,7 @@ from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.topology import Member
 from kvnode.core.settings import Limits
+from kvnode.core.writes.rewrite import Rewrite
 from kvnode.runtime.outbox import InFlight
 from kvnode.runtime.peers.calls import OutgoingCalls
 from kvnode.runtime.peers.codec import BadFrame, PeerCodec, parse_frame
@@ -87,7 +88,9 @@ def payload(message: Any) -> int:  # any PeerMessage; mypy is slow on such a lar
     if kind is ReplicaRead:
         return 32 + len(message.key)
     if kind is ClientWrite:
-        return 128 + len(message.key) + len(message.operation.value)
+        operation = message.operation
+        receipts = operation.note.receipts if isinstance(operation, Rewrite) else b""
+        return 128 + len(message.key) + len(operation.value) + len(receipts)
     if kind is PutResult and message.number:
         return 64 + len(message.number)
     if kind in _EXCHANGED:

@@ -4,6 +4,8 @@ On a key that is written only conditionally, the record has at most one version,
 whole state. This module also defines what happens if plain writes are mixed in:
 
 - A plain version is the current value. It has no receipts, so the horizon rises to its timestamp.
+- A rewrite (kvnode.core.writes.rewrite) is a plain version that counts as a successful conditional
+  write, and keeps the earlier horizon and receipts.
 - Beside a proposal, a plain version is ignored unless it is newer than the proposal's horizon.
   Otherwise a tombstone that one replica has not purged yet could undo a later conditional write.
 """
@@ -25,11 +27,13 @@ from kvnode.core.versions.paxos_note import (
     ballot_of,
     encode_paxos_note,
     is_proposal,
+    is_rewrite,
     latest_stamp,
     paxos_note_of,
+    rewrite_note_of,
     without_paxos_note,
 )
-from kvnode.core.versions.receipts import latest_request
+from kvnode.core.versions.receipts import Receipt, encode_receipt, latest_request
 from kvnode.core.versions.record import make_version
 from kvnode.core.versions.resolve import Confidence, decide
 from kvnode.core.versions.types.table import (
@@ -163,6 +167,14 @@ def register_of(record: Record, current: Version | None, reaped: int, site: Site
     value = None if current.is_tombstone else current.value
     if is_proposal(current.extension):
         _, horizon, receipts = paxos_note_of(current.extension)
+    elif is_rewrite(current.extension):
+        horizon, receipts = rewrite_note_of(current.extension)
+        if not receipts:  # Only a horizon that comes from a proposal covers the purged records.
+            horizon = max(horizon, reaped)
+        # Once the version is proposed again, only this receipt shows when it was written, and that
+        # it was no assignment. A rewrite does not store it, so a series of them displaces no other.
+        stamp = current.timestamp
+        receipts += encode_receipt(Receipt(current.write_id, stamp, Verdict.WON, stamp, 0))
     else:
         horizon, receipts = max([reaped, *plausible_stamps(record, site)]), b""
     return Register(value, current.timestamp, current.expires_ms, horizon, receipts)

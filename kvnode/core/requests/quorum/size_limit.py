@@ -21,6 +21,7 @@ from kvnode.core.versions.types.table import visible
 from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.join import Join
 from kvnode.core.writes.put import Delete, Put
+from kvnode.core.writes.rewrite import Rewrite, RewriteDelete
 from kvnode.core.writes.touch import Touch
 from kvproto.formats.conditional import Action, Condition, ConditionalRequest
 from kvproto.formats.parts import is_card_key, part_index
@@ -65,12 +66,14 @@ def _least_value_bytes(write: ClientWrite) -> int:
 def _adds_data(replica: Replica, write: ClientWrite) -> bool:
     key, name, operation = write.key, called(write.key), write.operation
     match operation:
-        case Delete() | Touch():
+        case Delete() | RewriteDelete() | Touch():
             return False
         case Put() if is_part(key):  # A large value's card is rewritten before its parts go.
             return not _local_values(replica, key)
         case Put():
             return name not in _BOOKKEEPING
+        case Rewrite():
+            return name not in _BOOKKEEPING and not is_pop_claim(name, operation.value)
         case Join() if operation.value[0] == COUNTER.tag:
             count = COUNTER.decode(operation.value[1:])
             if (header := count.header) is None:  # Only a put of a new value adds data.

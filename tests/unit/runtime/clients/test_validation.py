@@ -109,7 +109,7 @@ def test_a_delete_has_no_value_and_never_expires() -> None:
         ({"key": [b"x" * 4_097]}, "key must be 1 to 4,096 bytes, got 4,097"),
         ({"r": [4]}, "r must be 1 to 3, got 4"),
         ({"r": [1 << 31]}, "r must be 1 to 3, got 2147483648"),
-        ({"flags": [512]}, "flags 512 are not known here"),
+        ({"flags": [1024]}, "flags 1024 are not known here"),
         ({"context": [b"junk"]}, "invalid context"),
         (
             {"watermark": [b"odd"]},
@@ -178,7 +178,7 @@ def test_incomplete_or_overlong_collection_entry_is_rejected(
         ),
         ({"timestamp": [0]}, "a write needs a write id of 16 bytes (got 16) and the timestamp"),
         ({"context": [b"\x01" * 40]}, "invalid context"),
-        ({"flags": [512]}, "flags 512 are not known here"),
+        ({"flags": [1024]}, "flags 1024 are not known here"),
         ({"flags": [kv_pb2.PUT_INCREMENT]}, "an increment request's value must be the client's"),
         ({"flags": [kv_pb2.PUT_TOUCH]}, "a touch request only renews a TTL"),
         (
