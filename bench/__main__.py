@@ -11,7 +11,8 @@ import sys
 import tempfile
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
-from itertools import tee
+from functools import partial
+from itertools import chain, tee
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -22,6 +23,7 @@ from bench import (
     bulk,
     cache,
     cas,
+    commits,
     compare,
     data_types,
     driver,
@@ -272,6 +274,24 @@ def web_request_calls(arguments: argparse.Namespace) -> int:
     return 0
 
 
+def commit_cost(arguments: argparse.Namespace) -> int:
+    """Print the latency of calls that store several writes, or the number that kills tear."""
+    if arguments.kills:
+        checkouts = filter(None, [machine.ROOT, arguments.baseline])
+        count = partial(
+            commits.tears, nodes=arguments.nodes, kills=arguments.kills, parent=arguments.dir,
+            report=_print_line,
+        )  # fmt: skip
+        return _show_rows("tears", arguments, chain.from_iterable(map(count, checkouts)))
+    if arguments.nodes != 3:
+        raise BenchError("latencies are measured on three nodes; --nodes needs --kills")
+    rows = commits.latencies(
+        arguments.only, arguments.baseline, seconds=arguments.seconds, rounds=arguments.rounds,
+        parent=arguments.dir, report=_print_line,
+    )  # fmt: skip
+    return _show_rows("commits", arguments, rows)
+
+
 def shop_requests(arguments: argparse.Namespace) -> int:
     """Print how a shop's requests fare. Return 1 if kvnode lost or doubled an operation."""
     from bench import shop  # noqa: PLC0415 (redis-py is optional)
@@ -512,6 +532,7 @@ _DOES = {
     "cas": compare_and_set,
     "isolation": isolation_cost,
     "web-calls": web_request_calls,
+    "commits": commit_cost,
     "shop": shop_requests,
     "feed": change_feed,
     "cache": hit_rates,

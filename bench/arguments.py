@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
 from bench import bulk, cas, data_types, feed, isolation, profiler, web_calls
+from bench.commit_calls import ROWS
 from bench.compare import FIGURES
 from bench.job_libraries.libraries import LIBRARIES, SETTINGS
 from bench.rates import CASES
@@ -180,6 +181,19 @@ def _add_web_calls(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--keys", type=_several(_positive), default=(1, 200), metavar="N,...")
     _add_resp(parser)
     parser.set_defaults(seconds=0.5, rounds=11)
+
+
+def _add_commits(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("--baseline", type=Path, metavar="CHECKOUT", help="compare with this checkout")
+    add(
+        "--only", type=_several(_word(ROWS)), default=[*ROWS], metavar="CALL,...",
+        help=f"measure only these: {', '.join(ROWS)}",
+    )  # fmt: skip
+    add("--kills", type=_positive, metavar="N", help="count the runs that N kills tear instead")
+    add("--nodes", type=int, choices=(3, 5), default=3, help="the cluster's size, for --kills")
+    _add_resp(parser)
+    parser.set_defaults(seconds=0.3, rounds=7)
 
 
 def _add_shop(parser: argparse.ArgumentParser) -> None:
@@ -533,6 +547,7 @@ _COMMANDS: Mapping[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] =
     "cas": ("measure compare-and-set on one key, with one caller and with many", _add_cas),
     "isolation": ("measure what isolation costs Redis commands", _add_isolation),
     "web-calls": ("compare the calls of a web request with a put or a get", _add_web_calls),
+    "commits": ("time scripts and transactions, or count those that kills tear", _add_commits),
     "shop": ("run a shop's requests while a node fails, beside Sentinel", _add_shop),
     "feed": ("measure the cost, throughput and delay of the change feed", _add_feed),
     "cache": ("compare the hit rate of eviction with that of Redis", _add_cache),

@@ -1,4 +1,4 @@
-"""The benchmarks of a web request's calls, on real processes."""
+"""The benchmarks of a web request's calls and of scripts, on real processes."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import shutil
 
 import pytest
 
-from bench import page, web_calls
+from bench import commit_calls, page, web_calls
 from bench.__main__ import main
 from bench.report import count_in
 from kvnode.bench.machine import ROOT
@@ -62,3 +62,18 @@ def test_healthy_shop_also_runs_in_processes_with_blocking_clients(store, tmp_pa
     assert [row["callers"] for row in rows] == ["3 tasks", "2 processes"]
     assert all(row["requests/s"] > 0 for row in rows)
     assert not any(count_in(row[name]) for row in rows for name in ("failed", "lost", "doubled"))
+
+
+def test_every_commit_is_timed_on_both_checkouts(tmp_path):
+    kept = tmp_path / "result.json"
+    words = ["--seconds", "0.001", "--rounds", "1", "--baseline", str(ROOT), "--json", str(kept)]
+    assert main(["commits", *words, "--dir", str(tmp_path)]) == 0
+    rows = json.loads(kept.read_text())["rows"]
+    assert [row["call"] for row in rows if float(row["ratio"]) > 0] == [*commit_calls.ROWS]
+
+
+def test_a_kill_interrupts_every_kind_of_run(tmp_path):
+    kept = tmp_path / "result.json"
+    assert main(["commits", "--kills", "1", "--dir", str(tmp_path), "--json", str(kept)]) == 0
+    rows = json.loads(kept.read_text())["rows"]
+    assert [row["interrupted"] > 0 for row in rows] == [True] * 3
