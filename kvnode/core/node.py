@@ -22,6 +22,7 @@ from functools import partial
 from typing import TypeVar, assert_never
 
 from kvnode.core.base.batch import WriteBatch
+from kvnode.core.base.commits import has_commit
 from kvnode.core.base.local_store import LocalStore, ScanFunction
 from kvnode.core.base.pacing import ClientLoad
 from kvnode.core.base.request_ids import CLIENT_SCAN_TAG, TAG_MASK
@@ -110,6 +111,7 @@ from kvnode.core.tasks.runner import Runner
 from kvnode.core.tasks.steps import Tick
 from kvnode.core.turns.misrouted_writes import reject_misrouted
 from kvnode.core.turns.prefetch import PrefetchPlanner
+from kvnode.core.turns.refused_commits import reject_commits
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded
 
@@ -442,6 +444,8 @@ class Node:
                     break
         if replica.narrow:
             event = reject_misrouted(replica, event, out)
+        if event.writes and has_commit(event.writes):
+            event = reject_commits(replica, event, out, now)
         for write in apply_ordinary_puts(replica, event, now, out):
             if write.id <= OPERATION_ID_MAX:
                 self._serve_write(sender, write, out, now)

@@ -16,6 +16,8 @@ stopped peer from delaying later requests.
 Invariants:
 - Messages keep their order, and only one frame is written at a time.
 - A frame stays within the limits on operations and bytes. A larger message gets its own frame.
+- Adjacent messages of one commit (kvnode.core.base.commits) count as one message, up to the size
+  that a receiver accepts.
 - The queue's owner bounds its size. The owner replaces a message that `offer` returns with a short
   rejection, and ends a stream that `is_overfull`.
 - A message counts against the shared memory budget until it has been written.
@@ -29,9 +31,11 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from itertools import islice
 from typing import Any, Generic, Protocol, TypeVar
 
-from kvnode.core.constants import FLUSH_MS_MOST, FLUSH_SHARE
+from kvnode.core.base.commits import commit_around
+from kvnode.core.constants import FLUSH_MS_MOST, FLUSH_SHARE, FRAME_OPERATIONS_MAX, RECORD_BYTES_MAX
 from kvnode.core.messages.events import ReplicaWriteReply
 from kvnode.core.requests.quorum.operations import OPERATION_ID_MAX
 from kvnode.core.settings import Limits
@@ -403,12 +407,18 @@ class Outgoing(Generic[MessageT]):
             queue.clear()
             self._bytes = 0
             return messages
-        messages, taken = [], 0
-        while queue and len(messages) < limits.frame_operations:
-            size = self._size(queue[0])
-            if messages and taken + size > limits.frame_bytes:
-                break
-            messages.append(queue.popleft())
-            taken += size
+        count, taken = self._fitting(limits.frame_operations, limits.frame_bytes)
+        start, end = commit_around(queue, count)
+        if start < end:
+            count, taken = self._fitting(start or min(end, FRAME_OPERATIONS_MAX), RECORD_BYTES_MAX)
         self._bytes -= taken
-        return messages
+        return [queue.popleft() for _ in range(count)]
+
+    def _fitting(self, most: int, most_bytes: int) -> tuple[int, int]:
+        """Return how many of the first messages fit these limits (at least one), and their size."""
+        count = taken = 0
+        for size in map(self._size, islice(self._queue, most)):
+            if count and taken + size > most_bytes:
+                break
+            count, taken = count + 1, taken + size
+        return count, taken

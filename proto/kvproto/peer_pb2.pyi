@@ -849,6 +849,7 @@ class ReplicaWrites(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     FALLBACK_FOR_FIELD_NUMBER: _builtins.int
     ADMITTED_FIELD_NUMBER: _builtins.int
+    COMMIT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def id(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -879,6 +880,10 @@ class ReplicaWrites(_message.Message):
     def admitted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
         """As in Forwards."""
 
+    @_builtins.property
+    def commit(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """As in Forwards."""
+
     def __init__(
         self,
         *,
@@ -890,10 +895,11 @@ class ReplicaWrites(_message.Message):
         version: _abc.Iterable[_builtins.int] | None = ...,
         fallback_for: _abc.Iterable[_builtins.int] | None = ...,
         admitted: _abc.Iterable[_builtins.bool] | None = ...,
+        commit: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admitted", b"admitted", "fallback_for", b"fallback_for", "id", b"id", "key", b"key", "kind", b"kind", "record", b"record", "timeout_ms", b"timeout_ms", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admitted", b"admitted", "commit", b"commit", "fallback_for", b"fallback_for", "id", b"id", "key", b"key", "kind", b"kind", "record", b"record", "timeout_ms", b"timeout_ms", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1059,6 +1065,7 @@ class Forwards(_message.Message):
     AT_MS_FIELD_NUMBER: _builtins.int
     ADMITTED_FIELD_NUMBER: _builtins.int
     CHECKED_DELETES_FIELD_NUMBER: _builtins.int
+    COMMIT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def keyspaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1077,6 +1084,12 @@ class Forwards(_message.Message):
     def checked_deletes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The ids of the deletes that must be refused if they name a collection."""
 
+    @_builtins.property
+    def commit(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For each write, the number of its commit (kvnode.core.base.commits), or 0. Empty if the frame has no commit.
+        Nodes before 0.9.0 ignore it.
+        """
+
     def __init__(
         self,
         *,
@@ -1086,10 +1099,11 @@ class Forwards(_message.Message):
         at_ms: _abc.Iterable[_builtins.int] | None = ...,
         admitted: _abc.Iterable[_builtins.bool] | None = ...,
         checked_deletes: _abc.Iterable[_builtins.int] | None = ...,
+        commit: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["puts", b"puts"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admitted", b"admitted", "at_ms", b"at_ms", "checked_deletes", b"checked_deletes", "keyspaces", b"keyspaces", "puts", b"puts", "region", b"region"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admitted", b"admitted", "at_ms", b"at_ms", "checked_deletes", b"checked_deletes", "commit", b"commit", "keyspaces", b"keyspaces", "puts", b"puts", "region", b"region"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -77,6 +77,8 @@ class ReplicaWrite(NamedTuple):
     """
     is_admitted: bool = False
     """As in `Moment`."""
+    commit: int = 0
+    """As in `ClientWrite`."""
 
 
 class ReplicaWriteReply(NamedTuple):

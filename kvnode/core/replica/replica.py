@@ -123,6 +123,9 @@ class AppliedWrite(NamedTuple):
         return Change(record, record.versions[0], self.kind)
 
 
+_NOT_STORED = AppliedWrite(_NOTHING, _WRITE, 0, None)
+
+
 class Replica(RecordStore):
     """Applies clients' writes to this node's records, and serves other nodes' reads and writes."""
 
@@ -324,8 +327,13 @@ class Replica(RecordStore):
 
     # ---- as the coordinator --------------------------------------------------------------
 
-    def coordinate(self, write: ClientWrite, now: Instant) -> AppliedWrite | None:
+    def coordinate(
+        self, write: ClientWrite, now: Instant, *, is_dry_run: bool = False
+    ) -> AppliedWrite | None:
         """Apply a client's write to this node's record, and store the result.
+
+        A dry run only shows whether the write can be applied now, and returns a placeholder if so.
+        It stores nothing but the versions that the write's read has found on other replicas.
 
         Returns:
             The applied write, or None if the other replicas must be read first.
@@ -338,7 +346,7 @@ class Replica(RecordStore):
         # missed. Repeating the delete would therefore never reset the counter.
         may_miss_counter = self.refuses is not None and operation.frees_space
         is_usual = now < write.deadline_us and not may_miss_counter
-        if is_usual and (applied := self._coordinate_single(write, now_ms)) is not None:
+        if is_usual and (applied := self._coordinate_single(write, now_ms, is_dry_run)) is not None:
             return applied
         mine = self.peek(key)
         if (change := operation.earlier_attempt(write, mine)) is None:
@@ -355,6 +363,12 @@ class Replica(RecordStore):
                 self._require_older_members(write, mine)
             if (change := operation.apply(write, mine, self.site(key, at_ms=now_ms))) is None:
                 return None
+        if is_dry_run:
+            if change.kind is _WRITE:
+                check_share(change.record, change.version, write.keyspace)
+            if not fits(change.record):
+                raise RecordLimitExceeded(measure(change.record))
+            return _NOT_STORED
         if change.kind is _WRITE:
             return self._store_own(write, change, now, was_open=is_open(mine))
         if change.record is not mine:
@@ -661,7 +675,9 @@ class Replica(RecordStore):
             return False
         return not (self._dropped and self.is_dropped(key))
 
-    def _coordinate_single(self, write: ClientWrite, now_ms: int) -> AppliedWrite | None:
+    def _coordinate_single(
+        self, write: ClientWrite, now_ms: int, is_dry_run: bool
+    ) -> AppliedWrite | None:
         """Apply a client's write on the fast path. Return None, and change nothing, otherwise."""
         key, operation = write.key, write.operation
         if not self._may_take_fast_path(key):
@@ -678,6 +694,8 @@ class Replica(RecordStore):
         dot = self._issuer.next(partition)
         if (result := fast_path.apply_at_coordinator(write, mine, dot, votes, now_ms)) is None:
             return None
+        if is_dry_run:
+            return _NOT_STORED
         version, encoded = result
         new = parse_single(key, encoded, True)
         assert new is not None

@@ -9,8 +9,10 @@ events are read first, so that new events do not wait behind the backlog.
 Invariants:
 - Every turn handles the first queued operation, however large it is, so no operation starves.
 - Each operation is handled exactly once, with all the records that it needs.
+- The writes of a commit count as one operation (kvnode.core.base.commits).
 - An event that needs no records never waits.
-- A turn exceeds `TURN_BYTES` only by the last few records that it began to read.
+- A turn exceeds `TURN_BYTES` only by the last few records that it began to read, and by the first
+  queued operation.
 """
 
 from __future__ import annotations

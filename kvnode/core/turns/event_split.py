@@ -10,6 +10,7 @@ rest again.
 
 Invariants:
 - Each operation is in exactly one of the two parts, and both parts keep the order.
+- The writes of a commit count as one operation (kvnode.core.base.commits).
 - An operation that needs no data never waits.
 - A task waits only if its first key must.
 """
@@ -19,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
+from kvnode.core.base.commits import units
 from kvnode.core.messages.background import BackgroundRequests
 from kvnode.core.messages.events import ClientOps, Event, PeerReplies, PeerRequests, Resume
 
@@ -48,16 +50,16 @@ def split(
 
 
 def pieces(event: Event) -> list[Event]:
-    """Split an event into smaller events that each hold one operation or one fetched key."""
+    """Split an event into smaller events that each hold one operation, commit or fetched key."""
     match event:
         case ClientOps(session, gets, puts, digests):
             ones: list[Event] = [ClientOps(session, (get,), ()) for get in gets]
             ones += [ClientOps(session, (), (), (digest,)) for digest in digests]
-            ones += [ClientOps(session, (), (put,)) for put in puts]
+            ones += [ClientOps(session, (), tuple(unit)) for unit in units(puts)]
         case PeerRequests(sender, writes, reads, forwards):
-            ones = [PeerRequests(sender, writes=(write,)) for write in writes]
+            ones = [PeerRequests(sender, writes=tuple(unit)) for unit in units(writes)]
             ones += [PeerRequests(sender, reads=(read,)) for read in reads]
-            ones += [PeerRequests(sender, forwards=(put,)) for put in forwards]
+            ones += [PeerRequests(sender, forwards=tuple(unit)) for unit in units(forwards)]
         case PeerReplies(sender, writes, reads, forwards):
             ones = [PeerReplies(sender, writes=(write,)) for write in writes]
             ones += [PeerReplies(sender, reads=(read,)) for read in reads]

@@ -74,6 +74,8 @@ class ClientWrite(NamedTuple):
     scope: Scope | None = None
     """If set, it decides the quorums instead of `w`. Otherwise any w replicas are enough."""
     moment: Moment = PRESENT
+    commit: int = 0
+    """The number of the write's commit (kvnode.core.base.commits), or 0."""
 
 
 class Site(NamedTuple):

@@ -19,7 +19,15 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Sequence
 from operator import countOf
 
-from kvnode.core.messages.events import ClientOps, DigestResult, Instant, Result, SessionId
+from kvnode.core.base.commits import units
+from kvnode.core.messages.events import (
+    ClientOps,
+    ClientWrite,
+    DigestResult,
+    Instant,
+    Result,
+    SessionId,
+)
 from kvnode.core.requests.quorum.admission import Admission, AdmissionDecision
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.large_keys import LargeKeys
@@ -164,11 +172,16 @@ class AdmissionGate:
     # ---- internals -----------------------------------------------------------------------
 
     def _enter_bulk(self, share: Hashable, ops: ClientOps, now: Instant) -> ClientOps:
-        """Queue a request frame's writes of large values, and return its other operations."""
-        large = [put for put in ops.puts if self._large_keys.is_bulk(put)]
-        if not large:
+        """Queue a request frame's writes of large values, and return its other operations.
+
+        A large write takes the rest of its commit along.
+        """
+        is_bulk = self._large_keys.is_bulk
+        if not any(map(is_bulk, ops.puts)):
             return ops
-        small = [put for put in ops.puts if not self._large_keys.is_bulk(put)]
+        large, small = list[ClientWrite](), list[ClientWrite]()
+        for unit in units(ops.puts):
+            (large if any(map(is_bulk, unit)) else small).extend(unit)
         self._resize_bulk(now)
         self._apply_bulk(self._bulk.arrive(share, ClientOps(ops.session, (), large), now), now)
         return ClientOps(ops.session, ops.gets, small)

@@ -9,6 +9,7 @@ admission control as those of a frame. Scans are limited by the core's scan coor
 Invariants:
 - Every request gets exactly one result. A failure is a result, not an exception.
 - A write is reported as not applied only if none of its attempts can have been applied.
+- A commit's writes are submitted together or not at all, and are never restamped.
 - No write is submitted with a timestamp after its `until`.
 - A write is not restamped if its caller has given up during a pause of the process, because the
   newer version may be that caller's next write.
@@ -27,6 +28,7 @@ from copy import copy
 from functools import partial
 from typing import Any
 
+from kvnode.core.base.commits import commit_of
 from kvnode.core.constants import WRITE_ID_BYTES
 from kvnode.core.messages.events import (
     ClientGet,
@@ -42,6 +44,7 @@ from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.typed_keys import MemberKey
 from kvnode.core.versions.hlc import HybridClock, Timestamp
+from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.join import Join
 from kvnode.core.writes.operation import Operation
@@ -70,6 +73,7 @@ from kvnode.runtime.clients.rights.permits import scan_for_caller
 from kvnode.runtime.clients.scans import scan_result
 from kvnode.runtime.clients.validation import (
     EXPIRED,
+    NOT_IN_COMMIT,
     InvalidOperation,
     Validator,
     expired,
@@ -160,7 +164,8 @@ class Executor:
         """Start a batch of requests, and report each result as soon as it is known.
 
         The requests run concurrently, and each succeeds or fails on its own. A request that must
-        see the effect of another belongs in a later batch.
+        see the effect of another belongs in a later batch. The writes of a commit must be
+        contiguous, and if one of them is invalid or not permitted, they all fail with its failure.
 
         Args:
             requests: The reads, writes, conditional calls and scans.
@@ -232,7 +237,7 @@ class _Preparer:
         self._validator.authorize(unchecked, denials)
         for denial in denials:
             ops[denial.id - 1] = denial._replace(outcome=_refused(requests[denial.id - 1]))
-        return ops
+        return _failing_commits(requests, ops) if len(unchecked) < len(ops) or denials else ops
 
     def _target(self, request: Read | Write, needed: int) -> tuple[Keyspace, Scope | None]:
         name = request.keyspace, request.consistency, request.region, needed
@@ -255,6 +260,8 @@ class _Preparer:
         keyspace, scope = self._target(request, request.w)
         if request.ttl_ms or operation.expires_ms or keyspace.ttl_s:
             operation = _copy(operation)  # Its expiry is changed below.
+        if request.commit and isinstance(operation, Increment | Conditional):
+            raise InvalidOperation(NOT_IN_COMMIT)
         if isinstance(operation, Increment) and not is_total(operation.value):
             amount = printable(operation.value, 32)
             raise InvalidOperation(
@@ -275,7 +282,7 @@ class _Preparer:
         return validator.build_write(
             op_id, keyspace, request.key, request.collection, request.w, self._deadline_us,
             request.context, write_id, timestamp, request.generation, operation, scope,
-            request.moment,
+            request.moment, request.commit,
         )  # fmt: skip
 
 
@@ -389,7 +396,7 @@ class Execution:
         assert isinstance(request, Write)
         # A caller that supplies its own timestamp may be retrying.
         is_first = request.timestamp is None and position not in self._restamped
-        return should_restamp(
+        return not request.commit and should_restamp(
             result.newer, is_explicit=request.operation.is_explicit, is_first_attempt=is_first
         )
 
@@ -409,6 +416,18 @@ class Execution:
     def _is_too_late(self, position: int, until: int, timestamp: int) -> bool:
         """Return whether a new timestamp could put a write above its caller's next one."""
         return self._is_given_up(position) or 0 < until < timestamp
+
+
+def _failing_commits(requests: Sequence[Request], ops: list[Op | Failure]) -> list[Op | Failure]:
+    """Return the operations, with a failure for every write of a commit in which one has failed."""
+    commits = [*map(commit_of, requests)]
+    failed = {
+        each: op for each, op in zip(commits, ops, strict=True) if each and type(op) is Failure
+    }
+    return [
+        failed[each]._replace(id=op.id) if each in failed else op
+        for each, op in zip(commits, ops, strict=True)
+    ]
 
 
 def _as_write(call: ConditionalCall) -> Write:

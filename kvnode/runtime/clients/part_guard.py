@@ -19,6 +19,7 @@ from contextlib import suppress
 from contextvars import Context
 from typing import Any
 
+from kvnode.core.base.commits import units
 from kvnode.core.keys import StorageKey, decode_key, is_part
 from kvnode.core.messages.events import (
     ClientGet,
@@ -87,21 +88,27 @@ class PartGuard:
     def admit(self, ops: ClientOps, begin: Callable[[ClientOps], None]) -> None:
         """Pass the current caller's operations to `begin`, now or once they are allowed.
 
-        An operation that is not allowed is answered with a failure instead.
+        An operation that is not allowed is answered with a failure instead. The writes of a commit
+        wait and fail together.
         """
         user = limited_user()
         if user is None:
             begin(ops)
             return
         every: list[Operation] = [*ops.gets, *ops.puts]
-        held = [op for op in every if _needs_card(user, op)]
+        held, free = list[list[Operation]](), list[Operation]()
+        for unit in units(every):
+            if any(_needs_card(user, op) for op in unit):
+                held.append(unit)
+            else:
+                free += unit
         for get in ops.gets:
             if not user.may(Role.READ, get.keyspace.name) and not is_part(get.key):
                 self._reads.setdefault(ops.session, {})[get.id] = get.key
         if held:
             self._spawn(ops.session, self._check_all(user, ops.session, held, begin))
-            gets = [get for get in ops.gets if not _needs_card(user, get)]
-            puts = [put for put in ops.puts if not _needs_card(user, put)]
+            gets = [op for op in free if isinstance(op, ClientGet)]
+            puts = [op for op in free if isinstance(op, ClientWrite)]
             ops = ClientOps(ops.session, gets, puts)
         begin(ops)
 
@@ -156,23 +163,23 @@ class PartGuard:
         self,
         user: User,
         session: SessionId,
-        held: Sequence[Operation],
+        held: Sequence[Sequence[Operation]],
         begin: Callable[[ClientOps], None],
     ) -> None:
         access = PartAccess(self._store, self._topology(), user)
         gets, puts, failures = list[ClientGet](), list[ClientWrite](), list[Result]()
-        for op in held:
+        for unit in held:
             try:
-                await access.require(op)
+                for op in unit:
+                    if _needs_card(user, op):
+                        await access.require(op)
             except InvalidOperation as refused:
-                failures.append(rejection(op, refused.code, str(refused)))
+                failures += [rejection(op, refused.code, str(refused)) for op in unit]
                 continue
-            if isinstance(op, ClientGet):
-                # Make this a coordinated read. A client-side digest read cannot work, because other
-                # replicas give this user no digest of a part.
-                gets.append(op._replace(epoch=0))
-            else:
-                puts.append(op)
+            # A get becomes a coordinated read. A client-side digest read cannot work, because other
+            # replicas give this user no digest of a part.
+            gets += [op._replace(epoch=0) for op in unit if isinstance(op, ClientGet)]
+            puts += [op for op in unit if isinstance(op, ClientWrite)]
         begin(ClientOps(session, gets, puts))
         if failures:
             self._answer(session, failures)

@@ -15,6 +15,7 @@ from collections.abc import Callable, Container, Sequence
 from functools import partial, reduce
 from operator import attrgetter, or_
 
+from kvnode.core.base.commits import has_commit
 from kvnode.core.constants import FRAME_OPERATIONS_MAX
 from kvnode.core.keys import decode_key
 from kvnode.core.messages.events import (
@@ -314,6 +315,8 @@ def encode_forwards(
     if any(times) or any(admitted):
         message.at_ms.extend(times)
         message.admitted.extend(admitted)
+    if has_commit(writes):
+        message.commit.extend([write.commit for write in writes])
     if any(collections):
         columns.collection.extend(collections)
     # A counter writer's total is valid in only one generation of its keyspace.

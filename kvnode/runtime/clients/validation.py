@@ -61,6 +61,7 @@ from kvproto.formats.timestamps import LOGICAL_BITS
 Op = TypeVar("Op", ClientGet, ClientWrite)
 
 EXPIRED = "the time that the client allowed for this attempt has passed"
+NOT_IN_COMMIT = "a commit cannot contain an increment or a conditional write"
 _LEVELS: dict[str, Consistency | None] = {"": None, **{each.value: each for each in Consistency}}
 
 
@@ -193,6 +194,7 @@ class Validator:
         self, op_id: int, keyspace: Keyspace, key: bytes, collection: bytes, w: int,
         deadline_us: Instant, context: bytes, write_id: bytes, timestamp: int, generation: int,
         operation: Operation, scope: Scope | None = None, moment: Moment = PRESENT,
+        commit: int = 0,
     ) -> ClientWrite:  # fmt: skip
         """Check the fields of a write, and return the core's operation.
 
@@ -231,7 +233,7 @@ class Validator:
             operation.expires_ms = 0 if is_lasting else expires_ms  # type: ignore[misc]
         return tuple.__new__(ClientWrite, (  # The constructor takes twice as long.
             op_id, stored_key, keyspace, w or keyspace.w, deadline_us, seen, write_id, timestamp,
-            operation, None, scope, moment,
+            operation, None, scope, moment, commit,
         ))  # fmt: skip
 
     def require_timely(self, began_ms: int, now_ms: int) -> None:

@@ -26,7 +26,7 @@ from kvnode.core.messages.events import (
     ReplicaWrite,
     Resume,
 )
-from kvnode.core.replica.hints import hint_key
+from kvnode.core.replica.hints import hint_key, split_hint_key
 from kvnode.core.turns.prefetch import PrefetchKeys
 from kvnode.core.versions.layout import VOTE, VOTE_HEAD, metadata_end
 from kvnode.core.writes.conditional import Conditional
@@ -83,12 +83,16 @@ def ends_of(event: Event, needs: PrefetchKeys) -> list[End]:
             if len(data) >= STAGED_FROM
         ]
     for put in puts:
-        is_owned = put.key in needs.records
-        if type(put.operation) is not Conditional:
-            place = (Family.RECORDS, put.key) if is_owned else (Family.HINTS, needs.hints[0])
-            ends.append((*place, put.operation.value))
-        elif is_owned:  # A conditional write never becomes a hint.
-            ends.append((Family.RECORDS, put.key, put.operation.request.value))
+        operation = put.operation
+        value = operation.request.value if type(operation) is Conditional else operation.value
+        if len(value) < STAGED_FROM:
+            continue
+        if put.key in needs.records:
+            ends.append((Family.RECORDS, put.key, value))
+        elif type(operation) is not Conditional:  # A conditional write never becomes a hint.
+            # A write of a commit has no hint either if it is only forwarded.
+            names = [name for name in needs.hints if split_hint_key(name)[1] == put.key]
+            ends += [(Family.HINTS, name, value) for name in names[:1]]
     return [end for end in ends if len(end[2]) >= STAGED_FROM]
 
 

@@ -46,6 +46,8 @@ from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.versions.context import ForgedContext, open_watermark
 from kvnode.core.versions.paxos_note import BALLOT_BYTES
+from kvnode.core.writes.conditional import Conditional
+from kvnode.core.writes.increment import Increment
 from kvnode.runtime.clients.codec import fill_put_results, unpack_nodes
 from kvnode.runtime.clients.columns import columns_of
 from kvnode.runtime.clients.request_codec import (
@@ -54,7 +56,7 @@ from kvnode.runtime.clients.request_codec import (
     encode_failure,
     encode_forwards,
 )
-from kvnode.runtime.clients.validation import InvalidOperation, Validator, retryable
+from kvnode.runtime.clients.validation import NOT_IN_COMMIT, InvalidOperation, Validator, retryable
 from kvnode.runtime.peers.ballot_codec import ControlEvent, decode_control, encode_control
 from kvnode.runtime.peers.exchange_codec import (
     BadExchange,
@@ -79,7 +81,7 @@ _MOMENT_MS_MAX = 253_402_300_799_999
 """The latest valid timestamp, in ms since 1970: the end of the year 9999."""
 _WRITES = (
     ("key", None), ("record", None), ("timeout_ms", None), ("kind", 0), ("version", 0),
-    ("fallback_for", 0), ("admitted", False),
+    ("fallback_for", 0), ("admitted", False), ("commit", 0),
 )  # fmt: skip
 """The columns of a message after its ids, as `columns_of` expects them."""
 _WRITE_REPLIES = (("status", 0), ("record", b""), ("more", 0), ("unproven", False))
@@ -180,6 +182,8 @@ class PeerCodec:
                     region=forwards.region[:] or "",
                     checked_deletes={*forwards.checked_deletes},
                 )
+                if forwards.commit:
+                    requests.forwards = _with_commits(requests.forwards, failures, forwards)
                 if failures and frame.epoch > self._validator.topology.epoch:
                     failures = retryable(failures, frame.epoch)
                 if forwards.at_ms:
@@ -317,7 +321,7 @@ def parse_hello(data: bytes) -> peer_pb2.PeerFrame:
 
 def _encode_writes(columns: peer_pb2.ReplicaWrites, group: list[Any], now: Instant) -> None:
     """Fill all columns except the records, which the caller adds because they may be large."""
-    ids, keys, _, deadlines, kinds, versions, owners, admitted = zip(*group, strict=True)
+    ids, keys, _, deadlines, kinds, versions, owners, admitted, commits = zip(*group, strict=True)
     columns.id.extend(ids)
     columns.key.extend(keys)
     columns.timeout_ms.extend([(at - now) // 1_000 if at > now else 0 for at in deadlines])
@@ -329,6 +333,8 @@ def _encode_writes(columns: peer_pb2.ReplicaWrites, group: list[Any], now: Insta
         columns.fallback_for.extend(owners)
     if True in admitted:
         columns.admitted.extend(admitted)
+    if any(commits):
+        columns.commit.extend(commits)
 
 
 def _decode_writes(columns: peer_pb2.ReplicaWrites, now: Instant) -> list[ReplicaWrite]:
@@ -345,6 +351,29 @@ def _with_moments(writes: Sequence[ClientWrite], columns: peer_pb2.Forwards) -> 
         raise BadFrame("the columns of forwarded writes have different lengths")
     moments = dict(zip(columns.puts.id, map(Moment, columns.at_ms, columns.admitted), strict=True))
     return [write._replace(moment=moments[write.id]) for write in writes]
+
+
+def _with_commits(
+    writes: Sequence[ClientWrite], failures: list[Failure], columns: peer_pb2.Forwards
+) -> list[ClientWrite]:
+    """Return forwarded writes with the numbers of their commits. If one write of a commit is among
+    `failures`, the others are added there instead.
+    """
+    if len(columns.puts.id) != len(columns.commit):
+        raise BadFrame("the columns of forwarded writes have different lengths")
+    commits = dict(zip(columns.puts.id, columns.commit, strict=True))
+    failed = {commits[failure.id]: failure for failure in failures}
+    valid = []
+    for write in writes:
+        if not (commit := commits[write.id]):
+            valid.append(write)
+        elif isinstance(write.operation, Increment | Conditional):
+            raise BadFrame(NOT_IN_COMMIT)
+        elif commit in failed:
+            failures.append(failed[commit]._replace(id=write.id))
+        else:
+            valid.append(write._replace(commit=commit))
+    return valid
 
 
 def _encode_write_replies(columns: peer_pb2.ReplicaWriteReplies, group: list[Any]) -> None:

@@ -5,7 +5,7 @@ handshakes, heartbeat echoes, responses and lost streams to the failure detector
 transport (kvnode.runtime.peers.links.Transport) opens and closes the streams.
 
 Invariants:
-- Requests on one stream keep their order.
+- Requests on one stream keep their order, except that those of a commit join the first of them.
 - A request is sent at most once. It is dropped with a lost stream, and never sent on the next one.
 - A newer topology travels ahead of the first request that depends on it.
 - The queue towards a peer is bounded. If it overflows, the peer's streams are ended.
@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NoReturn, Protocol
 
+from kvnode.core.base.commits import has_commit, units
 from kvnode.core.membership.liveness.clock_difference import ClockDifference
 from kvnode.core.membership.liveness.clock_skew import AGREED_TIMES_MAX, PeerClockReport
 from kvnode.core.membership.liveness.detector import FailureDetector, PeerStateChange
@@ -290,13 +291,19 @@ class Peer:
         return self._detector.state(self.number) is PeerState.UP
 
     def send(self, messages: list[PeerMessage]) -> None:
-        """Send requests. Those larger than `bulk_bytes` use the bulk stream."""
+        """Send requests. Those larger than `bulk_bytes` use the bulk stream.
+
+        The messages of a commit count as one request, and are queued next to each other.
+        """
         sizes, limit = [*map(payload, messages)], self.limits.bulk_bytes
-        if max(sizes) > limit and self.bulk.is_open:
-            large = [one for one in messages if payload(one) > limit]
-            self.bulk.push(large, sum(map(payload, large)))
-            messages = [one for one in messages if payload(one) <= limit]
-            sizes = [*map(payload, messages)]
+        if max(sizes) > limit or has_commit(messages):
+            large, small = list[PeerMessage](), list[PeerMessage]()
+            for unit in units(messages):
+                is_large = self.bulk.is_open and sum(map(payload, unit)) > limit
+                (large if is_large else small).extend(unit)
+            if large:
+                self.bulk.push(large, sum(map(payload, large)))
+            messages, sizes = small, [*map(payload, small)]
         if messages:
             self.link.push(messages, sum(sizes))
         if not self.in_flight.is_empty:

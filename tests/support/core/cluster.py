@@ -8,7 +8,8 @@
 
 Nothing happens by itself:
 - Messages, including those of a node to itself, wait in `network` until `step` or `deliver`. They
-  arrive in order, unless `hold` delays them or `drops` loses them.
+  arrive in order, unless `hold` delays them or `drops` loses them. The messages of a commit from
+  one node to another share the fate of the first.
 - Time passes, and timers fire, only in `advance`.
 - A node syncs its writes after every turn, unless `hold_sync` has made it wait for `sync`.
 
@@ -23,6 +24,7 @@ from collections.abc import Callable, Collection
 from itertools import count
 from typing import Any, NamedTuple
 
+from kvnode.core.base.commits import commit_of
 from kvnode.core.keys import StorageKey, keyspace_of, partition_of_key
 from kvnode.core.messages.background import (
     EXCHANGE_REQUESTS,
@@ -243,21 +245,22 @@ class Cluster:
             self.network.remove(envelope)
         else:
             envelope = self.network.popleft()
+        others = self._take_rest_of_commit(envelope)
         if self._holds(*envelope):
-            self.held.append(envelope)
+            self.held += [envelope, *others]
         elif self._is_linked(envelope.sender, envelope.receiver) and not self.drops(*envelope):
             self.share_topology(envelope.sender, envelope.receiver)
-            self.receive(*envelope)
+            self.receive(*envelope, *(each.message for each in others))
             self.share_topology(envelope.receiver, envelope.sender)
 
-    def receive(self, sender: int, receiver: int, message: PeerMessage) -> None:
-        """Hand one message to its receiver now, whatever the state of the network."""
+    def receive(self, sender: int, receiver: int, message: PeerMessage, *more: PeerMessage) -> None:
+        """Hand a message, or a commit, to its receiver now, whatever the state of the network."""
         if isinstance(message, EXCHANGE_REQUESTS):
             self.turn(receiver, BackgroundRequests(sender, [message]))
         elif isinstance(message, EXCHANGE_RESPONSES):
             self.turn(receiver, BackgroundResponses(sender, [message]))
         else:
-            self.turn(receiver, *as_events(sender, [message]))
+            self.turn(receiver, *as_events(sender, [message, *more]))
 
     def messages(self, kind: Any) -> list[Any]:
         """Return the messages of one type that have been sent."""
@@ -399,6 +402,16 @@ class Cluster:
         topology = self[source].node.topology
         if topology.epoch in self.decided and topology.epoch > self[target].node.topology.epoch:
             self.install(topology, target)
+
+    def _take_rest_of_commit(self, first):
+        if not (commit := commit_of(first.message)):
+            return []
+        rest, left = [], deque()
+        for each in self.network:
+            is_same = each[:2] == first[:2] and commit_of(each.message) == commit
+            (rest if is_same else left).append(each)
+        self.network = left
+        return rest
 
     def _sync(self, number, outboxes):
         self[number].engine.flush()

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from kvnode.core.base.commits import units
 from kvnode.core.messages.events import Instant, PeerMessage
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.validation import Validator
@@ -43,19 +44,22 @@ class Batch(NamedTuple):
 
 def batches(messages: Sequence[PeerMessage], limits: Limits) -> Iterator[Batch]:
     """Split messages into frames as a real link does. Each large message gets its own frame on the
-    bulk stream.
+    bulk stream, and the messages of a commit count as one.
     """
     queue: list[PeerMessage] = []
     size = 0
-    for message in messages:
-        each = payload(message)
+    for unit in units(messages):
+        each = sum(map(payload, unit))
         if each > limits.bulk_bytes:
-            yield Batch([message], is_bulk=True)
+            yield Batch(unit, is_bulk=True)
             continue
-        if queue and (size + each > limits.frame_bytes or len(queue) == limits.frame_operations):
+        is_full = (
+            size + each > limits.frame_bytes or len(queue) + len(unit) > limits.frame_operations
+        )
+        if queue and is_full:
             yield Batch(queue, is_bulk=False)
             queue, size = [], 0
-        queue.append(message)
+        queue += unit
         size += each
     if queue:
         yield Batch(queue, is_bulk=False)

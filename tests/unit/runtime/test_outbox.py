@@ -27,6 +27,7 @@ NEVER_MS = 3_600_000
 class Message(NamedTuple):
     id: int
     size: int = 10
+    commit: int = 0
 
 
 class Rig:
@@ -485,3 +486,22 @@ def test_ack_range_answers_all_its_requests_on_the_bulk_stream() -> None:
     assert (in_flight.unanswered, in_flight.count) == (2, 2)
     in_flight.end([replies[3]._replace(more=1)])
     assert in_flight.is_empty
+
+
+@pytest.mark.parametrize("limit", [{"frame_operations": 2}, {"frame_bytes": 100_000}])
+async def test_commit_is_never_divided_between_frames(limit) -> None:
+    rig = Rig(**limit)
+    commits = (0, 7, 7, 7, 8, 8, 0)
+    rig.outgoing.push([Message(i, 50_000, commit) for i, commit in enumerate(commits)])
+    await rig.settle()
+    assert rig.frames == [[0], [1, 2, 3], [4, 5], [6]]
+
+
+@pytest.mark.parametrize(
+    ("count", "size", "sizes"), [(4_100, 1, [4_096, 4]), (3, 16 << 20, [2, 1])]
+)
+async def test_commit_is_cut_at_the_size_that_a_receiver_accepts(count, size, sizes) -> None:
+    rig = Rig()
+    rig.outgoing.push([Message(1, size, 7)] * count)
+    await rig.settle()
+    assert [*map(len, rig.frames)] == sizes

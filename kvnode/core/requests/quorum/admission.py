@@ -15,6 +15,8 @@ cheap.
   while concurrency is deliberately held back.
 - Concurrency is limited to what completes within the target (kvproto.policy.concurrency).
 - A queued operation is refused if its deadline has passed or would pass before it completes.
+- A commit (kvnode.core.base.commits) is queued or started whole if its first write is. Each limit
+  can therefore be exceeded by one commit, and a commit of any size gets its turn.
 
 Invariants:
 - Every operation is started or refused exactly once, unless its client has disconnected.
@@ -34,6 +36,7 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Hashable, Sequence
 
+from kvnode.core.base.commits import commit_around, has_commit
 from kvnode.core.messages.events import (
     ClientGet,
     ClientOps,
@@ -149,7 +152,7 @@ class Admission:
             verdict.run.append(ops)
             return verdict
         every: list[ClientGet | ClientWrite] = [*ops.gets, *ops.puts]
-        room = self.room(share, now)
+        _, room = commit_around(every, self.room(share, now))
         if room < count:
             self._refuse(ops.session, every[room:], now, verdict)
             every = every[:room]
@@ -291,6 +294,7 @@ class Admission:
         """
         part = queue[0]
         count = min(left, len(part.ops) - part.next, self._allowed - self.running)
+        count = commit_around(part.ops, part.next + count)[1] - part.next
         taken = part.ops[part.next : part.next + count]
         part.next += count
         if part.next == len(part.ops):
@@ -355,7 +359,8 @@ class Admission:
         assert all(length > 0 for length in lengths.values())
         assert self.waiting == sum(lengths.values())
         assert self.running >= 0
-        assert self.waiting <= self._waiting_most
+        queued = (op for queue in self._queues.values() for part in queue for op in part.ops)
+        assert self.waiting <= self._waiting_most or has_commit(queued)
         assert not self.waiting or self.running >= self._allowed
 
 

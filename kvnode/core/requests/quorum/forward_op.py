@@ -16,6 +16,19 @@ from kvproto.formats.reasons import Reason
 
 
 @dataclass(slots=True)
+class ForwardedCommit:
+    """The writes of a commit that were forwarded together, and that any retry keeps together."""
+
+    first: ClientWrite
+    """The write whose key decides the next node for all of them."""
+    ids: list[int] = field(default_factory=list)
+    replies: dict[NodeNumber, dict[int, PutResult | Failure]] = field(default_factory=dict)
+    """The results of each node that has not yet answered all the writes."""
+    restarts: list[ClientWrite] = field(default_factory=list)
+    """The writes that start again once all results of one node have been handled."""
+
+
+@dataclass(slots=True)
 class ForwardOp:
     """A write that another node coordinates for one of this node's clients.
 
@@ -39,6 +52,7 @@ class ForwardOp:
     """When the write stops waiting for suspected nodes, or 0 until only suspected nodes are
     left.
     """
+    commit: ForwardedCommit | None = None
 
     def is_awaiting(self, node: NodeNumber) -> bool:
         """Return whether the write was forwarded to `node`, and `node` has not failed yet."""

@@ -9,6 +9,9 @@ A conditional operation is never outstanding at two nodes, because one could rep
 condition while the other still succeeds. It goes to the next replica only after a refusal that had
 no effect. In all other cases the client must retry.
 
+The writes of a commit go to each node together. Their results can arrive in several frames, so they
+are handled only when a node has sent them all.
+
 kvnode.core.requests.quorum.write_coordinator chooses the first node. See
 docs/internals/write-path.md.
 """
@@ -26,7 +29,7 @@ from kvnode.core.messages.events import (
     Outcome,
     PutResult,
 )
-from kvnode.core.requests.quorum.forward_op import ForwardOp
+from kvnode.core.requests.quorum.forward_op import ForwardedCommit, ForwardOp
 from kvnode.core.requests.quorum.operations import Operations
 from kvnode.core.writes.conditional import Conditional, Declined
 from kvnode.core.writes.increment import Increment
@@ -60,7 +63,13 @@ class Forwards:
         self._start = start
 
     def forward(
-        self, origin: int, request: ClientWrite, node: NodeNumber, *, is_optional: bool = False
+        self,
+        origin: int,
+        request: ClientWrite,
+        node: NodeNumber,
+        *,
+        is_optional: bool = False,
+        commit: ForwardedCommit | None = None,
     ) -> None:
         """Send a write to the node that will coordinate it.
 
@@ -70,15 +79,41 @@ class Forwards:
         ops = self._ops
         op_id = ops.take_id()
         ops.table[op_id] = op = ForwardOp(request, origin, [node], ops.epoch, is_optional)
+        if commit is not None:
+            op.commit = commit
+            commit.ids.append(op_id)
         ops.wake_by(request.deadline_us, op_id)
         if not ops.is_healthy(node):
             ops.wait_for_suspects(op_id, op)
         ops.out.send(node, ClientWrite(op_id, *request[1:]))
 
+    def forward_all(self, origin: int, writes: Sequence[ClientWrite], node: NodeNumber) -> None:
+        """Send a single write, or writes of one commit, to the node that will coordinate them."""
+        commit = ForwardedCommit(writes[0]) if writes[0].commit else None
+        for write in writes:
+            self.forward(origin, write, node, commit=commit)
+
     def on_reply(
         self, op_id: int, op: ForwardOp, node: NodeNumber, reply: PutResult | Failure
     ) -> None:
         """Handle the result of a forwarded write: relay it to the client, or retry the write."""
+        if (commit := op.commit) is None:
+            self._on_result(op_id, op, node, reply)
+            return
+        table, replies = self._ops.table, commit.replies.setdefault(node, {})
+        replies[op_id] = reply
+        if any(each in table and each not in replies for each in reversed(commit.ids)):
+            return
+        for number, result in commit.replies.pop(node).items():
+            if isinstance(each := table.get(number), ForwardOp):
+                self._on_result(number, each, node, result)
+        restarts, commit.restarts = commit.restarts, []
+        if restarts:
+            self._start(op.origin, restarts)
+
+    def _on_result(
+        self, op_id: int, op: ForwardOp, node: NodeNumber, reply: PutResult | Failure
+    ) -> None:
         if isinstance(reply, PutResult):
             self._complete(op_id, op, op.on_answer(node, reply))
             return
@@ -112,9 +147,10 @@ class Forwards:
 
         For example, a node that has just started can be reachable before it reaches its peers.
         """
+        first = op.commit.first if op.commit else op.request
         return reply.outcome is Outcome.NOT_APPLIED and (
             reply.code is ErrorCode.UNAVAILABLE
-            or (reply.code is ErrorCode.STORAGE_FULL and self._has_space(op.request))
+            or (reply.code is ErrorCode.STORAGE_FULL and self._has_space(first))
         )
 
     def on_unreachable(self, op_id: int, op: ForwardOp, node: NodeNumber) -> None:
@@ -165,10 +201,13 @@ class Forwards:
         request, ops = op.request, self._ops
         if not request.operation.may_forward_twice:
             return False
-        holders = ops.routes.of_write(request).counted
-        candidates = ops.nearest_holders(request, holders)
-        if request.keyspace.sloppy and not only_replicas:
-            candidates += ops.fallbacks(request.key, holders)
+        # The writes of a commit come here one after another, and the outbox then favors the node
+        # that the first of them has chosen.
+        first = op.commit.first if op.commit else request
+        holders = ops.routes.of_write(first).counted
+        candidates = ops.nearest_holders(first, holders)
+        if first.keyspace.sloppy and not only_replicas:
+            candidates += ops.fallbacks(first.key, holders)
         for node in candidates:
             if node in ops.reachable and ops.can_coordinate(node) and node not in op.sent_to:
                 op.sent_to.append(node)
@@ -181,9 +220,12 @@ class Forwards:
         op.epoch = self._ops.epoch
         if op.sent_to:
             self.on_suspect(op_id, op)  # The write is still outstanding at a suspected node.
-        else:
-            del self._ops.table[op_id]
+            return
+        del self._ops.table[op_id]
+        if op.commit is None:
             self._start(op.origin, (op.request,))
+        else:
+            op.commit.restarts.append(op.request)
 
     def _expects_response(self, op: ForwardOp) -> bool:
         return any(op.is_awaiting(node) and self._ops.is_healthy(node) for node in op.sent_to)

@@ -252,7 +252,8 @@ class Replication:
         topology = self._replica.topology
         if slot in topology.expelled and are_met(op.acks.quorums, topology.active(op.holders)):
             return False
-        for node in self._ops.fallbacks(op.request.key, self._ops.neighbors(slot, op.holders)):
+        key = op.ring_key or op.request.key
+        for node in self._ops.fallbacks(key, self._ops.neighbors(slot, op.holders)):
             if not op.acks.takes_part(node) and node != self._replica.number:
                 op.acks.add_fallback(slot, node)
                 self._send(op, node)

@@ -10,6 +10,9 @@ quorums, a fallback node coordinates the write. A conditional operation goes to 
 proposer instead (kvnode.core.requests.conditional.proposer), which applies, replicates and answers
 it.
 
+The writes of a commit (kvnode.core.base.commits) take each of these steps together. They are
+applied only after a dry run of each has succeeded in the same turn.
+
 Invariants:
 - Every write gets exactly one result.
 - A write is reported as `not applied` only if it had no effect on any node.
@@ -23,9 +26,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
+from itertools import chain
+from operator import attrgetter
 
+from kvnode.core.base.commits import units
 from kvnode.core.keys import partition_of_key
-from kvnode.core.messages.events import ClientGet, ClientWrite, ErrorCode, NodeNumber, PutResult
+from kvnode.core.messages.events import (
+    ClientGet,
+    ClientWrite,
+    ErrorCode,
+    Failure,
+    NodeNumber,
+    PutResult,
+)
 from kvnode.core.replica.fallback import Fallback
 from kvnode.core.replica.hints import HintsFull
 from kvnode.core.replica.lost_ranges import LOSS
@@ -105,16 +118,24 @@ class WriteCoordinator:
         self.replication = Replication(ops, replica, limits, cluster_key)
 
     def start(self, origin: int, writes: Sequence[ClientWrite]) -> None:
-        """Start writes in their order. The results go to `origin` (see `Operations.answer`)."""
+        """Start writes in their order, but commits last.
+
+        The results go to `origin` (see `Operations.answer`).
+        """
         ops = self._ops
         batches: dict[Hashable, WriteOp] = {}
         future = self._replica.clock.latest_ms(ops.wall_ms) << LOGICAL_BITS
         room = 0 if ops.clock_is_off else self._limits.operations_in_flight
         unsent, current = 0, None
+        committed: list[ClientWrite] = []
         for write in writes:
+            if write.commit:
+                committed.append(write)
+                continue
             in_flight = len(ops.table) + unsent
             if in_flight >= room or ops.now >= write.deadline_us or write.timestamp >= future:
-                self._refuse_at_once(origin, write, in_flight)
+                is_refused = self._refuse_at_once(origin, [write], in_flight)
+                assert is_refused
                 continue
             if write.keyspace is not current:
                 write = ops.with_current_keyspace(write)
@@ -132,6 +153,9 @@ class WriteCoordinator:
                 unsent -= _BATCH_MAX
         for op in batches.values():
             self.replication.start(op)
+        if committed:
+            for commit in units(committed):
+                self._start_commit(origin, commit)
 
     def _new_batch(self, origin: int, route: WriteRoute) -> WriteOp:
         epoch = route.topology.epoch
@@ -145,7 +169,7 @@ class WriteCoordinator:
         if not operation.is_plain and self._diverts(origin, write):
             return None
         if not route.is_holder:
-            self._forward(origin, write, route, _NO_REPLICA)
+            self._forward(origin, [write], route, _NO_REPLICA)
         elif not replica.has_fetched(write.key) or (
             write.remote and operation.requires_read and not replica.has_fetched_reaped(write.key)
         ):
@@ -154,27 +178,36 @@ class WriteCoordinator:
             # itself, so that the next iteration of the loop fetches the data.
             self.forwards.forward(origin, write, replica.number)
         elif replica.refuses and replica.refusal(is_delete=operation.frees_space, write=write):
-            self._forward(origin, write, route, no_space(self._limits))
+            self._forward(origin, [write], route, no_space(self._limits))
         elif write.keyspace.max_bytes and (why := limit_refusal(replica, write)):
             self._refuse(origin, write, why)
         elif replica.proofs.lost.reports and not write.remote and self._may_need_lost(write):
             self._read_first(origin, write)
         elif type(operation) is Delete and self._is_checked_first(origin, write, operation, route):
             pass
-        elif (route.can_meet_w and self._ops.reachable >= route.peers) or self._has_quorum(
-            origin, write, route, self._ops.nearest(route.counted)
+        elif not (route.can_meet_w and self._ops.reachable >= route.peers) and (
+            failure := self._quorum_refusal(write, route, self._ops.nearest(route.counted))
         ):
-            try:
-                if (applied := replica.coordinate(write, self._ops.now)) is None:
-                    self._read_first(origin, write)
-            except UncheckedRecord:
-                self._forward(origin, write, route, _UNCHECKED)
-            except UnreadableRecord:
-                return self._on_unreadable(origin, write, route)
-            except (InvalidWrite, RecordLimitExceeded) as exc:
-                self._refuse_invalid(origin, write, exc)
-            else:
-                return applied
+            self._ops.answer(origin, failure)
+        else:
+            return self._coordinate(origin, write, route)
+        return None
+
+    def _coordinate(
+        self, origin: int, write: ClientWrite, route: WriteRoute
+    ) -> AppliedWrite | None:
+        """Apply a write that has passed the checks of `_apply`, and return as that does."""
+        try:
+            if (applied := self._replica.coordinate(write, self._ops.now)) is None:
+                self._read_first(origin, write)
+        except UncheckedRecord:
+            self._forward(origin, [write], route, _UNCHECKED)
+        except UnreadableRecord:
+            return self._on_unreadable(origin, write, route)
+        except (InvalidWrite, RecordLimitExceeded) as exc:
+            self._ops.answer(origin, _invalid(write, exc))
+        else:
+            return applied
         return None
 
     def _is_checked_first(
@@ -225,41 +258,49 @@ class WriteCoordinator:
         If this is the key's only replica, a write without a context overwrites the damaged record
         instead.
         """
+        if self._clears_damage(write, route):
+            return self._apply(origin, write, route)
+        self._forward(origin, [write], route, _UNREADABLE)
+        return None
+
+    def _clears_damage(self, write: ClientWrite, route: WriteRoute) -> bool:
+        """Empty a damaged record if a write may overwrite it, and return whether it may."""
         is_only_copy = len(route.holders) == 1
         if is_only_copy and not write.operation.is_explicit and self._replica.is_damaged(write.key):
             self._replica.replace_damaged(write.key, EMPTY)
-            return self._apply(origin, write, route)
-        self._forward(origin, write, route, _UNREADABLE)
-        return None
+            return True
+        return False
 
     def _read_first(self, origin: int, write: ClientWrite) -> None:
-        keyspace = write.keyspace
-        seen = write.seen if write.operation.requires_read else NOTHING_SEEN
-        get = ClientGet(0, write.key, keyspace, keyspace.r, write.deadline_us, seen, b"", False)
-        if write.scope is not None:
-            get = get._replace(scope=write.scope._replace(needed=0))
-        self._read(get, partial(self._on_read, origin, write))
+        self._read(_read_for(write), partial(self._on_read, origin, write))
 
     def _on_read(
         self, origin: int, write: ClientWrite, record: Record | None, is_complete: bool
     ) -> None:
-        """Continue a write after its preceding quorum read. `record` is None if the read failed."""
+        if isinstance(result := self._after_read(write, record, is_complete), ClientWrite):
+            self.start(origin, (result,))
+        else:
+            self._ops.answer(origin, result)
+
+    def _after_read(
+        self, write: ClientWrite, record: Record | None, is_complete: bool
+    ) -> ClientWrite | PutResult | Failure:
+        """Return a write with the record that its quorum read has found, or its result if it ends
+        here. `record` is None if the read failed.
+        """
         operation, now_ms = write.operation, write.moment.at_ms or self._ops.wall_ms
         if not (record and record.versions) and self._may_need_lost(write):
-            self._refuse(origin, write, (ErrorCode.CORRUPT_DATA, LOSS), Reason.DATA_LOST)
-            return
+            return refused(write, ErrorCode.CORRUPT_DATA, LOSS, reason=Reason.DATA_LOST)
         if record is None:
             if operation.requires_read:
-                self._refuse(origin, write, _READ_FAILED)
-                return
+                return refused(write, *_READ_FAILED)
             record = EMPTY
         elif (outcome := operation.outcome_without_write(write, record, now_ms)) is not None:
-            self._ops.answer(origin, PutResult(write.id, b"", (), *outcome))
-            return
+            return PutResult(write.id, b"", (), *outcome)
         elif operation.requires_read:
             for version in record.versions:
                 self._ops.out.touched.append((write.key, version.value))
-        self.start(origin, (write._replace(remote=RemoteRecord(record, is_complete)),))
+        return write._replace(remote=RemoteRecord(record, is_complete))
 
     def _find_proposer(self, origin: int, write: ClientWrite, operation: Conditional) -> None:
         """Pass a conditional operation to the key's first healthy replica that can propose.
@@ -292,31 +333,154 @@ class WriteCoordinator:
         reason = operation.declined[0].reason if declined else Reason.OTHER
         self._refuse(origin, write, obstacles[0], reason)
 
+    # ---- commits -------------------------------------------------------------------------
+
+    def _start_commit(self, origin: int, writes: list[ClientWrite]) -> None:
+        """Apply the writes of a commit that this node replicates, and forward the others."""
+        ops, replica = self._ops, self._replica
+        # A commit that this node has forwarded to itself is already among the operations in flight.
+        in_flight = 0 if origin == -replica.number else len(ops.table)
+        if self._refuse_at_once(origin, writes, in_flight):
+            return
+        writes = [ops.with_current_keyspace(write) for write in writes]
+        own = [write for write in writes if ops.routes.of_write(write).is_holder]
+        why = None
+        if not all(map(self._has_data, own)):
+            for group in self._by_replicas(own):
+                self.forwards.forward_all(origin, group, replica.number)
+        elif isinstance(found := self._try_commit(own), Failure):
+            self._refuse_all(origin, writes, found)
+            return
+        elif not isinstance(found, list):
+            why = found
+        elif found:
+            self._read_for_commit(origin, writes, found)
+            return
+        else:
+            self._apply_commit(origin, own)
+        for group in self._by_replicas(writes if why or len(own) < len(writes) else ()):
+            if not (route := ops.routes.of_write(group[0])).is_holder:
+                self._forward(origin, group, route, _NO_REPLICA)
+            elif why:
+                self._forward(origin, group, route, why)
+
+    def _by_replicas(self, writes: Sequence[ClientWrite]) -> list[list[ClientWrite]]:
+        groups: dict[frozenset[NodeNumber], list[ClientWrite]] = {}
+        for write in writes:
+            groups.setdefault(frozenset(self._ops.routes.of_write(write).holders), []).append(write)
+        return [*groups.values()]
+
+    def _has_data(self, write: ClientWrite) -> bool:
+        """Return whether the local data for a write was prefetched for this turn."""
+        needs_trace = write.remote is not None and write.operation.requires_read
+        return self._replica.has_fetched(write.key) and (
+            not needs_trace or self._replica.has_fetched_reaped(write.key)
+        )
+
+    def _try_commit(self, writes: list[ClientWrite]) -> Failure | _Obstacle | list[ClientWrite]:
+        """Check writes as `_apply` would, without applying any.
+
+        Returns:
+            The failure for all of them, or the reason why another replica must coordinate them, or
+            else those that must read the other replicas first.
+        """
+        ops, replica, unread = self._ops, self._replica, []
+        for write in writes:
+            route, is_delete = ops.routes.of_write(write), write.operation.frees_space
+            if replica.refuses and replica.refusal(is_delete=is_delete, write=write):
+                return no_space(self._limits)
+            if write.keyspace.max_bytes and (why := limit_refusal(replica, write)):
+                return refused(write, *why)
+            if not (route.can_meet_w and ops.reachable >= route.peers) and (
+                failure := self._quorum_refusal(write, route, ops.nearest(route.counted))
+            ):
+                return failure
+            if len(route.holders) == 1:
+                self._clears_damage(write, route)
+            is_lost = (
+                replica.proofs.lost.reports and not write.remote and self._may_need_lost(write)
+            )
+            try:
+                if is_lost or replica.coordinate(write, ops.now, is_dry_run=True) is None:
+                    unread.append(write)
+            except UnreadableRecord as exc:
+                return _UNCHECKED if isinstance(exc, UncheckedRecord) else _UNREADABLE
+            except (InvalidWrite, RecordLimitExceeded) as exc:
+                return _invalid(write, exc)
+        return unread
+
+    def _read_for_commit(
+        self, origin: int, writes: list[ClientWrite], unread: list[ClientWrite]
+    ) -> None:
+        """Read the keys of some writes, and start the whole commit again when all reads end."""
+        results: dict[int, ClientWrite | PutResult | Failure] = {}
+
+        def on_read(write: ClientWrite, record: Record | None, is_complete: bool) -> None:
+            results[write.id] = self._after_read(write, record, is_complete)
+            if len(results) < len(unread):
+                return
+            if failures := [each for each in results.values() if isinstance(each, Failure)]:
+                self._refuse_all(origin, writes, failures[0])
+                return
+            after = [results.get(each.id, each) for each in writes]
+            if ended := [each for each in after if isinstance(each, PutResult)]:
+                self._ops.answer_writes(origin, ended)
+            self.start(origin, [each for each in after if isinstance(each, ClientWrite)])
+
+        for write in unread:
+            self._read(_read_for(write), partial(on_read, write))
+
+    def _apply_commit(self, origin: int, writes: list[ClientWrite]) -> None:
+        """Apply and replicate writes that have passed `_try_commit` in this turn."""
+        ops = self._ops
+        for group in self._by_replicas(writes):
+            batches: dict[Hashable, list[WriteOp]] = {}
+            for write in group:
+                route = ops.routes.of_write(write)
+                if not write.operation.is_plain and self._diverts(origin, write):
+                    continue
+                if (applied := self._coordinate(origin, write, route)) is None:
+                    continue
+                batch = batches.setdefault(route.batch, [])
+                if not batch or len(batch[-1].writes) == _BATCH_MAX:
+                    batch.append(self._new_batch(origin, route))
+                    batch[-1].ring_key = group[0].key
+                batch[-1].writes.append(write)
+                batch[-1].applied.append(applied)
+            for op in chain.from_iterable(batches.values()):
+                self.replication.start(op)
+
     # ---- on other nodes ------------------------------------------------------------------
 
-    def _forward(self, origin: int, write: ClientWrite, route: WriteRoute, why: _Obstacle) -> None:
-        """Find another coordinator for a write that this node cannot apply as a replica.
+    def _forward(
+        self, origin: int, writes: list[ClientWrite], route: WriteRoute, why: _Obstacle
+    ) -> None:
+        """Find another coordinator for writes that this node cannot apply as a replica.
 
-        The order of preference is a healthy replica, a fallback node (which may be this one), and a
-        suspected replica. If there is none, the write is refused for the reason `why`.
+        `writes` is a single write, or those of a commit that have the same replicas. The first one,
+        whose route is `route`, decides for all. The order of preference is a healthy replica, a
+        fallback node (which may be this one), and a suspected replica. If there is none, the writes
+        are refused for the reason `why`.
         """
         ops, number = self._ops, self._replica.number
-        write, may_forward = write._replace(remote=None), origin >= 0
+        writes = [each._replace(remote=None) for each in writes]
+        write, may_forward = writes[0], origin >= 0
         near = [node for node in ops.nearest_holders(write, route.counted) if node != number]
         has_healthy = bool(near) and ops.is_healthy(near[0])
         if not route.is_holder and not (may_forward and has_healthy):
             spare = filter(ops.can_coordinate, ops.fallbacks(write.key, route.counted))
             fallbacks = [*spare][: write.keyspace.copies]
-            if may_forward and write.keyspace.sloppy and fallbacks and number not in fallbacks:
+            is_sloppy = all(each.keyspace.sloppy for each in writes)
+            if may_forward and is_sloppy and fallbacks and number not in fallbacks:
                 near = fallbacks
-            elif self._apply_as_fallback(origin, write, route):
+            elif is_sloppy and self._apply_as_fallback(origin, writes, route):
                 return
             elif has_healthy:
                 why = _WRONG_NODE
         if may_forward and near:
-            self.forwards.forward(origin, write, near[0])
+            self.forwards.forward_all(origin, writes, near[0])
         else:
-            self._refuse(origin, write, why)
+            self._refuse_all(origin, writes, refused(write, *why))
 
     def _has_space(self, write: ClientWrite) -> bool:
         """Return whether enough replicas have space for a write, according to their reports."""
@@ -325,24 +489,24 @@ class WriteCoordinator:
         scope = write.scope or node_scope(replica.topology, replica.number)
         return not replica.space.why_full(write.keyspace, [partition], scope)
 
-    def _apply_as_fallback(self, origin: int, write: ClientWrite, route: WriteRoute) -> bool:
-        """Coordinate a write as the fallback node for an unreachable replica.
+    def _apply_as_fallback(self, origin: int, writes: list[ClientWrite], route: WriteRoute) -> bool:
+        """Coordinate the writes of `_forward` as the fallback node for an unreachable replica.
 
-        Returns False if this node may not do so, and True if the write was started or refused.
+        Returns False if this node may not do so, and True if the writes were started or refused.
         """
-        healthy = [node for node in route.counted if self._ops.is_healthy(node)]
-        near = self._ops.neighbors(self._replica.number, route.counted)
+        ops, replica = self._ops, self._replica
+        healthy = [node for node in route.counted if ops.is_healthy(node)]
+        near = ops.neighbors(replica.number, route.counted)
         away = [node for node in by_need(route.quorums, near) if node not in healthy]
-        away += [node for node in near if node in self._ops.wrong_clocks]
-        if not away or not write.keyspace.sloppy or write.operation.requires_replica:
+        away += [node for node in near if node in ops.wrong_clocks]
+        if not away or any(write.operation.requires_replica for write in writes):
             return False
-        if not self._fallback.can_coordinate(away[0], write.key):
+        if not all(self._fallback.can_coordinate(away[0], write.key) for write in writes):
             return False
-        if self._replica.refusal(is_delete=write.operation.frees_space, write=write) is not None:
-            self._refuse(origin, write, no_space(self._limits))
-        elif write.keyspace.max_bytes and (why := limit_refusal(self._replica, write)):
-            self._refuse(origin, write, why)
-        elif self._has_quorum(origin, write, route, healthy):
+        if failure := next(filter(None, (self._hint_refusal(w, healthy) for w in writes)), None):
+            self._refuse_all(origin, writes, failure)
+            return True
+        for write in writes:
             try:
                 applied = self._fallback.coordinate(write, away[0])
             except UnreadableRecord:
@@ -350,22 +514,28 @@ class WriteCoordinator:
             except HintsFull:
                 self._refuse(origin, write, no_space(self._limits))
             except (InvalidWrite, RecordLimitExceeded) as exc:
-                self._refuse_invalid(origin, write, exc)
+                ops.answer(origin, _invalid(write, exc))
             else:
-                op = self._new_batch(origin, route)
-                op.writes, op.applied = [write], [applied]
-                op.acks.add_fallback(away[0], self._replica.number)
+                op = self._new_batch(origin, ops.routes.of_write(write))
+                op.writes, op.applied, op.ring_key = [write], [applied], writes[0].key
+                op.acks.add_fallback(away[0], replica.number)
                 self.replication.start(op)
         return True
 
     # ---- refusals ------------------------------------------------------------------------
 
-    def _has_quorum(
-        self, origin: int, write: ClientWrite, route: WriteRoute, near: list[NodeNumber]
-    ) -> bool:
-        """Return whether the reachable replicas `near` and the fallback nodes can meet w. If they
-        cannot, also send the client a refusal.
-        """
+    def _hint_refusal(self, write: ClientWrite, healthy: list[NodeNumber]) -> Failure | None:
+        """Return the failure for a write that this node cannot begin as a fallback node."""
+        if self._replica.refusal(is_delete=write.operation.frees_space, write=write) is not None:
+            return refused(write, *no_space(self._limits))
+        if write.keyspace.max_bytes and (why := limit_refusal(self._replica, write)):
+            return refused(write, *why)
+        return self._quorum_refusal(write, self._ops.routes.of_write(write), healthy)
+
+    def _quorum_refusal(
+        self, write: ClientWrite, route: WriteRoute, near: list[NodeNumber]
+    ) -> Failure | None:
+        """Return a failure unless the reachable replicas `near` and the fallback nodes meet w."""
         away = [node for node in by_need(route.quorums, route.counted) if node not in near]
         missing = lacking(route.quorums, near)
         if missing and write.keyspace.sloppy:
@@ -375,33 +545,46 @@ class WriteCoordinator:
                     spare.remove(candidates[0])
                     near = [*near, node]
             missing = lacking(route.quorums, near)
-        if missing:
-            count = progress(route.quorums, near)
-            text = f"write quorum not met: {count} required replicas are reachable"
-            why = ErrorCode.UNAVAILABLE, self._ops.naming_down(text, away)
-            self._refuse(origin, write, why, Reason.TOO_FEW_REPLICAS)
-        return not missing
+        if not missing:
+            return None
+        count = progress(route.quorums, near)
+        text = f"write quorum not met: {count} required replicas are reachable"
+        text = self._ops.naming_down(text, away)
+        return refused(write, ErrorCode.UNAVAILABLE, text, reason=Reason.TOO_FEW_REPLICAS)
 
-    def _refuse_at_once(self, origin: int, write: ClientWrite, in_flight: int) -> None:
-        ops, limits = self._ops, self._limits
+    def _refuse_at_once(self, origin: int, writes: list[ClientWrite], in_flight: int) -> bool:
+        """Refuse writes with one deadline if one of them cannot start now. Return whether so."""
+        ops, limits, write = self._ops, self._limits, max(writes, key=attrgetter("timestamp"))
         failure = refuse(
             write, in_flight=in_flight, limits=limits, now=ops.now, clock_is_off=ops.clock_is_off
         ) or refuse_skew(write, self._replica.clock, wall_ms=ops.wall_ms, limits=limits)
-        assert failure is not None
-        ops.answer(origin, failure)
-
-    def _refuse_invalid(
-        self, origin: int, write: ClientWrite, exc: InvalidWrite | RecordLimitExceeded
-    ) -> None:
-        if isinstance(exc, RecordLimitExceeded):
-            text = f"the write would give the key {exc}: read the key and merge its siblings first"
-            reason = Reason.TOO_MANY_SIBLINGS
-        else:
-            text, reason = str(exc), exc.reason
-        code = ErrorCode.UNAVAILABLE if isinstance(exc, FutureRecord) else ErrorCode.INVALID_REQUEST
-        self._refuse(origin, write, (code, text), reason)
+        if failure is not None:
+            self._refuse_all(origin, writes, failure)
+        return failure is not None
 
     def _refuse(
         self, origin: int, write: ClientWrite, why: _Obstacle, reason: Reason = Reason.OTHER
     ) -> None:
         self._ops.answer(origin, refused(write, *why, reason=reason))
+
+    def _refuse_all(self, origin: int, writes: list[ClientWrite], failure: Failure) -> None:
+        for write in writes:
+            self._ops.answer(origin, failure._replace(id=write.id))
+
+
+def _read_for(write: ClientWrite) -> ClientGet:
+    """Return the quorum read that precedes a write."""
+    keyspace = write.keyspace
+    seen = write.seen if write.operation.requires_read else NOTHING_SEEN
+    get = ClientGet(0, write.key, keyspace, keyspace.r, write.deadline_us, seen, b"", False)
+    return get if write.scope is None else get._replace(scope=write.scope._replace(needed=0))
+
+
+def _invalid(write: ClientWrite, exc: InvalidWrite | RecordLimitExceeded) -> Failure:
+    if isinstance(exc, RecordLimitExceeded):
+        text = f"the write would give the key {exc}: read the key and merge its siblings first"
+        reason = Reason.TOO_MANY_SIBLINGS
+    else:
+        text, reason = str(exc), exc.reason
+    code = ErrorCode.UNAVAILABLE if isinstance(exc, FutureRecord) else ErrorCode.INVALID_REQUEST
+    return refused(write, code, text, reason=reason)

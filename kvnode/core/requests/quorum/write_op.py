@@ -26,6 +26,7 @@ from collections.abc import Collection, Sequence
 from operator import attrgetter
 
 from kvnode.core.constants import WEAK_WAIT_US
+from kvnode.core.keys import StorageKey
 from kvnode.core.messages.events import (
     ClientWrite,
     ErrorCode,
@@ -50,7 +51,7 @@ class WriteOp:
 
     __slots__ = (
         "_suspects", "acks", "applied", "awaits_links", "counts_weak", "epoch", "id",
-        "late_until_us", "origin", "returned", "started_us", "writes",
+        "late_until_us", "origin", "returned", "ring_key", "started_us", "writes",
     )  # fmt: skip
 
     def __init__(
@@ -69,6 +70,8 @@ class WriteOp:
         self.applied: list[AppliedWrite] = []
         self.origin = origin
         self.acks = WriteAcks(holders, quorums)
+        self.ring_key: StorageKey | None = None
+        """For a commit, the key whose position on the ring decides the fallback nodes."""
         self.started_us = started_us
         self.epoch = epoch
         """The epoch of the topology that determined the replicas."""
@@ -114,6 +117,7 @@ class WriteOp:
         assert not self._suspects  # Suspicions are tracked only for batches of one.
         head = WriteOp(self.origin, (), (), started_us=self.started_us, epoch=self.epoch)
         head.id, head.acks, head.counts_weak = self.id, self.acks.copy(), self.counts_weak
+        head.ring_key = self.ring_key
         head.writes, self.writes = self.writes[:count], self.writes[count:]
         head.applied, self.applied = self.applied[:count], self.applied[count:]
         self.id += count
@@ -125,7 +129,7 @@ class WriteOp:
         return [
             tuple.__new__(ReplicaWrite, (  # The constructor takes twice as long.
                 number, write.key, record, write.deadline_us, kind, index, slot,
-                write.moment.is_admitted,
+                write.moment.is_admitted, write.commit,
             ))
             for number, (write, (record, kind, index, _, _)) in enumerate(
                 zip(self.writes, self.applied, strict=True), self.id

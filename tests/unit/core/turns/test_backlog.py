@@ -77,3 +77,9 @@ def test_since_is_the_arrival_time_of_the_oldest_deferred_event() -> None:
     bench.turn()
     bench.turn()
     assert bench.backlog.since is None
+
+
+def test_commit_beyond_the_byte_limit_is_handled_whole_in_the_next_turn() -> None:
+    commit = puts(*range(12))
+    commit.puts = [one._replace(commit=7) for one in commit.puts]
+    assert BacklogRig(*[ROOM] * 12).turns(commit) == [[], [*range(12)]]

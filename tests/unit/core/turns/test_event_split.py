@@ -109,3 +109,18 @@ def test_event_that_cannot_be_split_is_returned_unchanged() -> None:
         BackgroundRequests(2, []),
     ):
         assert pieces(event)[0] is event
+
+
+def test_a_commit_waits_whole_for_one_missing_record() -> None:
+    puts = (put(id=1, commit=7), put(id=2), put(id=3, key=MISSING, commit=7))
+    writes = tuple(
+        replica_write(record(version("a1")), key=one.key)._replace(commit=one.commit)
+        for one in puts
+    )
+    session = SessionId(9)
+    _, later = parted(ClientOps(session, (), puts), PeerRequests(2, writes, (), puts))
+    assert later == [
+        ClientOps(session, (), puts[::2]),
+        PeerRequests(2, writes=writes[::2]),
+        PeerRequests(2, forwards=puts[::2]),
+    ]

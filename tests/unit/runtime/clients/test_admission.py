@@ -226,3 +226,17 @@ def test_full_queue_rejects_a_frame_before_it_is_decoded() -> None:
     assert text == "node overloaded: 2 operations are queued"
     assert retry_ms > 0
     assert bench.gate.refused == 6
+
+
+def test_commit_with_a_large_value_waits_whole_in_the_bulk_queue() -> None:
+    bench = Bench(bulk_running=1)
+    bench.large(1)
+    puts = [
+        put(id=2, deadline_us=TIMELY, commit=7),
+        put(id=3, deadline_us=TIMELY, commit=7, value=bytes(LARGE)),
+        put(id=4, deadline_us=TIMELY),
+    ]
+    bench.gate.enter(ME, ClientOps(ME, [], puts), size=LARGE)
+    assert bench.begun == [1, 4]
+    bench.put_done(1)
+    assert bench.begun == [1, 4, 2, 3]

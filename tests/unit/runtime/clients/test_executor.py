@@ -9,6 +9,7 @@ import pytest
 
 from kvnode.core.messages.events import ErrorCode, Failure, Outcome
 from kvnode.core.messages.scans import ScanDetail
+from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.rights import Right, Role, User
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.put import Delete, Put
@@ -288,3 +289,49 @@ async def test_scan_in_flight_fails_when_the_node_turns_its_clients_away() -> No
         site.clients.turn_away()
         (failure,) = await scan
         assert (failure.code, failure.outcome) == (ErrorCode.UNAVAILABLE, Outcome.NONE)
+
+
+@pytest.mark.parametrize(
+    "bad",
+    [
+        Write("nowhere", b"b", Put(b"v")),
+        Write("", b"b", Put(b"v"), until=1),
+        Write("", b"b", Increment(b"1")),
+    ],
+)
+def test_one_invalid_write_fails_its_whole_commit_and_nothing_else(bad) -> None:
+    host, good = ScriptedHost(), Write("", b"a", Put(b"v"))
+    first, second, *others = host.execute(
+        good._replace(commit=7), bad._replace(commit=7), good, good._replace(commit=8)
+    )
+    assert first._replace(id=2) == second and first.outcome is Outcome.NOT_APPLIED
+    assert [type(each) for each in others] == [WriteResult, WriteResult]
+    assert [each.commit for each in host.writes] == [0, 8]
+
+
+def test_write_of_a_commit_keeps_its_number_in_a_repeat_and_is_never_restamped() -> None:
+    host = ScriptedHost(GIVEN_UP, STORED._replace(newer=NEWER))
+    (result,) = host.execute(Write("", b"k", Put(b"v"), commit=7))
+    assert result.newer == NEWER
+    assert [each.commit for each in host.writes] == [7, 7]
+
+
+async def test_largest_commit_is_stored_in_one_batch_with_the_default_limits(monkeypatch) -> None:
+    monkeypatch.undo()
+    async with Site(ALONE) as site:
+        auto_sync(site)
+        execute, turns_of = site.clients.executor.execute, {}
+        await execute([Write("", b"touched", Put(b"v"))], ME)
+        coordinate = Replica.coordinate
+
+        def record_turn(replica, write, now, **options):
+            turns_of[write.key] = replica.turn
+            return coordinate(replica, write, now, **options)
+
+        monkeypatch.setattr(Replica, "coordinate", record_turn)
+        writes = [Write("", b"%d" % i, Put(bytes(1_900)), commit=7) for i in range(2_046)]
+        writes.append(Write("", b"large", Put(bytes(200_000)), commit=7))
+        writes.append(Write("", b"touched", Touch(NEVER), commit=7))
+        results = await execute(writes, ME, timeout_ms=60_000)
+        assert {*map(type, results)} == {WriteResult}
+        assert (len(turns_of), len({*turns_of.values()})) == (2_048, 1)

@@ -6,17 +6,19 @@ import asyncio
 
 import pytest
 
-from kvnode.core.messages.events import ErrorCode
+from kvnode.core.keys import encode_key
+from kvnode.core.messages.events import ClientOps, ErrorCode
 from kvnode.core.ring.rights import Right, Role, User
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.writes.put import Delete, Put
 from kvnode.runtime.clients.local_client import LocalRequestFailed
-from kvnode.runtime.clients.part_guard import PartAccess
+from kvnode.runtime.clients.part_guard import PartAccess, PartGuard
 from kvnode.runtime.clients.requests import Read, Write
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto.formats.parts import Card, Manifest
-from tests.unit.core.builders import regional_topology, topology
-from tests.unit.runtime.builders import validator
+from tests.unit.core.builders import put, regional_topology, topology
+from tests.unit.runtime.builders import turns, validator
+from tests.unit.runtime.clients.builders import calling
 
 ANN = User(name="ann", rights=(Right(Role.READ, "", b"ann:"), Right(Role.WRITE, "", b"ann:")))
 RESTORER = User(name="restorer", rights=(Right(Role.WRITE),))
@@ -98,3 +100,20 @@ def test_a_card_or_part_that_has_not_left_another_region_decides_as_a_local_one_
     regional = validator(regional_topology())
     for name, (user, request, values, expected) in CASES.items():
         assert refusal(user, request, Store(values, is_remote=True), regional) is expected, name
+
+
+@pytest.mark.parametrize(("card", "begun", "refused"), [(OWN, [1, 2], []), (OTHER, [], [1, 2])])
+async def test_commit_waits_for_the_card_of_one_part_and_shares_its_verdict(card, begun, refused):
+    events, failures = [], []
+    guard = PartGuard(
+        Store({CARD: (card,)}),
+        topology,
+        answer=lambda _, results: failures.extend(results),
+        fail=failures.append,
+    )
+    puts = [put(id=1, commit=7), put(id=2, key=encode_key("default", SECOND), commit=7), put(id=3)]
+    with calling(ANN):
+        guard.admit(ClientOps(1, [], puts), events.append)
+    await turns()
+    assert [[one.id for one in each.puts] for each in events] == [[3], begun]
+    assert [each.id for each in failures] == refused

@@ -190,3 +190,9 @@ async def test_large_value_that_is_not_stored_here_is_not_staged() -> None:
     assert cold_reads.without_cold([event], []) == [event]
     await turns()
     assert engine.staged == []
+
+
+def test_large_value_of_a_commit_is_not_staged_where_it_is_only_forwarded() -> None:
+    other = put(key=encode_key("default", b"other"), value=LARGE, commit=7)
+    event = ClientOps(SESSION, (), [put(value=LARGE, commit=7), other])
+    assert ends_of(event, PrefetchKeys([KEY], [], [])) == [(Family.RECORDS, KEY, LARGE)]

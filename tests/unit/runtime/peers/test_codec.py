@@ -23,6 +23,7 @@ from kvnode.core.messages.events import (
     WriteKind,
 )
 from kvnode.core.versions.record import Encoded
+from kvnode.core.writes.increment import Increment
 from kvnode.runtime.peers.codec import BadFrame, PeerCodec, parse_frame
 from kvproto import peer_pb2
 from tests.unit.core.builders import KEY, NOW, at, context, put
@@ -241,3 +242,22 @@ def test_malformed_replies_are_a_bad_frame(
     spoil(frame)
     with pytest.raises(BadFrame):
         codec().replies(1, frame)
+
+
+def test_commit_numbers_round_trip_and_are_omitted_when_unused() -> None:
+    writes, forwards = [write(1), write(2, commit=1 << 62)], [put(id=3, commit=7), put(id=4)]
+    found, _ = codec().requests(2, sent(*writes, *forwards))
+    assert (found.writes, found.forwards) == (writes, forwards)
+    frame = sent(write(), put())
+    assert not frame.writes.commit and not frame.forwards.commit
+
+
+def test_forwarded_write_that_exceeds_local_limits_fails_its_whole_commit() -> None:
+    frame = sent(put(id=1, commit=7), put(value=bytes(100), id=2, commit=7), put(id=3))
+    found, failures = PeerCodec(validator(value_bytes=10), lambda: NOW).requests(1, frame)
+    assert ([one.id for one in found.forwards], {one.id for one in failures}) == ([3], {1, 2})
+
+
+def test_forwarded_increment_in_a_commit_is_rejected() -> None:
+    with pytest.raises(BadFrame, match="commit"):
+        codec().requests(1, sent(put(operation=Increment(b"1"), commit=7)))

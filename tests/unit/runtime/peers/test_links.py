@@ -281,3 +281,15 @@ async def test_an_optional_call_makes_a_frozen_peer_a_suspect_and_then_ends():
         rig.peer.calls.call(b"optional", 600, optional.append, is_optional=True)
         await rig.events.next(PeerSuspect)
         assert (optional, required) == ([b""], [])
+
+
+async def test_interleaved_commits_each_travel_in_one_frame_on_one_stream() -> None:
+    async with Rig(bulk_bytes=1_024, frame_operations=1) as rig:
+        await rig.up()
+        large = [write(1)._replace(commit=7), write(3, 2_000)._replace(commit=7)]
+        small = [write(2)._replace(commit=8), write(5)._replace(commit=8)]
+        rig.links.send(2, [large[0], small[0], large[1], write(4), small[1]])
+        frames = [await rig.other.next_request() for _ in range(3)]
+        assert sorted((kind, list(frame.writes.id)) for kind, frame in frames) == [
+            ("Bulk", [1, 3]), ("Link", [2, 5]), ("Link", [4]),
+        ]  # fmt: skip

@@ -403,3 +403,34 @@ def test_operations_of_one_client_start_in_order() -> None:
     order = [op_id for _, op_id in _sequence(verdicts)]
     assert order == sorted(order)
     assert len(order) == 20
+
+
+def commit(ids: Iterable[int], number: int = 7) -> ClientOps:
+    puts = [put(id=op_id, deadline_us=MUCH_LATER, commit=number) for op_id in ids]
+    return ClientOps(SessionId(1), [], puts)
+
+
+@pytest.mark.parametrize("waiting", [0, 8, 32_768])
+def test_idle_node_starts_a_commit_that_exceeds_its_limits_in_one_event(waiting: int) -> None:
+    gate, ops = admission(running=1_024, waiting=waiting), commit(range(2_048))
+    verdict = gate.arrive("a", ops, NOW)
+    assert (verdict.run, verdict.refused) == ([ops], [])
+    gate.check()
+
+
+def test_commit_is_queued_whole_and_starts_when_one_operation_has_completed() -> None:
+    gate, ops = admission(), commit(range(100))
+    gate.arrive("a", frame(2, range(4)), NOW)
+    assert gate.arrive("b", ops, NOW).refused == []
+    gate.check()
+    assert len(gate.arrive("b", commit(range(100, 200), 8), NOW).refused) == 100
+    assert gate.done(1, NOW).run == [ops]
+    gate.check()
+
+
+def test_commit_whose_deadline_passes_in_the_queue_is_refused_whole() -> None:
+    gate = admission()
+    gate.arrive("a", frame(2, range(4)), NOW)
+    gate.arrive("b", commit(range(100)), NOW)
+    verdict = gate.done(1, MUCH_LATER)
+    assert (verdict.run, len(verdict.refused)) == ([], 100)
