@@ -216,7 +216,7 @@ class Limits:
         low=False,
         high=True,
         doc="Whether Lua scripts and watched Redis transactions may use more than one string "
-        "key. Such runs take locks and are not atomic. If false, they fail with CROSSSLOT.",
+        "key. Such runs rely on latches, and not on Paxos. If false, they fail with CROSSSLOT.",
     )
     script_ms: int = _limit(
         5_000,

@@ -135,7 +135,9 @@ class Server:
         self._listen = listen
         self._overrides = dict(overrides)
         self._is_listening = False
-        self._watchdog = Watchdog(self._on_away, away_s=limits.silence_ms / 1_000)
+        self._watchdog = Watchdog(
+            self._on_away, away_s=limits.silence_ms / 1_000, on_stalled=self.node.latches.on_stalled
+        )
         self._quorum_reach = QuorumReach(node)
         self._site = site
         self.readiness = site.readiness

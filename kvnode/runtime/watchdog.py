@@ -49,6 +49,7 @@ class Watchdog:
         on_away: Callable[[float], None],
         *,
         away_s: float,
+        on_stalled: Callable[[], None] = lambda: None,
         now: Callable[[], float] = _now_s,
         busy: Callable[[], float] = time.process_time,
         waited: Callable[[], float] = waited_seconds,
@@ -58,11 +59,12 @@ class Watchdog:
         Args:
             on_away: Called with the length of a pause in seconds.
             away_s: Pauses up to this long are ignored.
+            on_stalled: Called after any longer gap, even if the loop was only busy.
             now: Returns the elapsed time.
             busy: Returns the CPU time of this process.
             waited: Returns how long the loop's thread has been ready to run, but without a CPU.
         """
-        self._on_away = on_away
+        self._on_away, self._on_stalled = on_away, on_stalled
         self._away_s = away_s
         self._now = now
         self._busy = busy
@@ -96,6 +98,9 @@ class Watchdog:
         gone, ran = now - self._last, busy - self._last_busy
         ready = ran + waited - self._last_waited
         self._last, self._last_busy, self._last_waited = now, busy, waited
-        if gone > self._away_s + PERIOD_S and (2 * ready < gone or ran < _LEAST_CPU_SHARE * gone):
+        if gone <= self._away_s + PERIOD_S:
+            return
+        self._on_stalled()
+        if 2 * ready < gone or ran < _LEAST_CPU_SHARE * gone:
             self._resumed_at = now
             self._on_away(gone)

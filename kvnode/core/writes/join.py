@@ -39,7 +39,8 @@ class Join(Operation):
         proposal = ruling_proposal(record) if crdt is COUNTER else None
         if proposal and not crdt.merge(crdt.state_of(record.versions), joined).ruling_header():
             change = self.apply(write, without_version(record, proposal), site)
-            return change._replace(record=with_versions(change.record, proposal))
+            if ruling_proposal(kept := with_versions(change.record, proposal)):
+                return change._replace(record=kept)
         before = crdt.state_of(record.versions)
         state = crdt.merge(before, joined)
         if crdt is COUNTER and state.header and state.header.created > before.full_header().created:

@@ -212,21 +212,33 @@ class Broker:
             The number of subscriptions that got the message.
         """
         count = 0
-        if subscribers := self._subscribers[kind].get(channel):
-            push = Push((_MESSAGE_TYPES[kind], channel, message))
-            count += self._deliver(push, subscribers, key or channel, keyspace)
-        if kind is Kind.CHANNEL and self._matchers:
-            for pattern in [
-                pattern
-                for pattern, compiled in self._matchers.items()
-                if channel.startswith(compiled.prefix) and compiled.matches(channel)
-            ]:
-                # An earlier delivery may have disconnected the pattern's last subscriber.
-                subscribers = self._subscribers[Kind.PATTERN].get(pattern, {})
-                push = Push((b"pmessage", pattern, channel, message))
-                count += self._deliver(push, subscribers, key or channel, keyspace)
+        for pattern, subscribers in self._matching(channel, kind):
+            head = (_MESSAGE_TYPES[kind],) if pattern is None else (b"pmessage", pattern)
+            count += self._deliver(
+                Push((*head, channel, message)), subscribers, key or channel, keyspace
+            )
         self.delivered += count
         return count
+
+    def count_receivers(self, channel: bytes, keyspace: str, kind: Kind) -> int:
+        """Return the number of subscriptions on this node that a client's message would reach."""
+        groups = self._matching(channel, kind)
+        return sum(_receives(each, channel, keyspace) for _, group in groups for each in group)
+
+    def _matching(
+        self, channel: bytes, kind: Kind
+    ) -> list[tuple[bytes | None, Iterable[Subscriber]]]:
+        """Return the subscribers of a channel, and those of each pattern that matches it."""
+        found: list[tuple[bytes | None, Iterable[Subscriber]]] = []
+        if subscribers := self._subscribers[kind].get(channel):
+            found.append((None, subscribers))
+        if kind is Kind.CHANNEL and self._matchers:
+            found += [
+                (pattern, self._subscribers[Kind.PATTERN][pattern])
+                for pattern, compiled in self._matchers.items()
+                if channel.startswith(compiled.prefix) and compiled.matches(channel)
+            ]
+        return found
 
     def _deliver(
         self, push: Push, subscribers: Iterable[Subscriber], key: bytes, keyspace: str | None
@@ -234,12 +246,7 @@ class Broker:
         encodings: dict[int, bytes] = {}
         count = 0
         for subscriber in list(subscribers):
-            principal = subscriber.caller.principal
-            if not subscriber.is_subscribed or not (
-                keyspace is None
-                or principal.is_unrestricted
-                or principal.may(Role.READ, keyspace, key)
-            ):
+            if not _receives(subscriber, key, keyspace):
                 continue
             if (data := encodings.get(subscriber.protocol)) is None:
                 parts: list[bytes] = []
@@ -261,3 +268,11 @@ class Broker:
         self.disconnected += 1
         self.unsubscribe_all(subscriber)
         subscriber.client.abort()
+
+
+def _receives(subscriber: Subscriber, key: bytes, keyspace: str | None) -> bool:
+    """Return whether a subscriber may read a message. An earlier one may have disconnected it."""
+    principal = subscriber.caller.principal
+    return subscriber.is_subscribed and (
+        keyspace is None or principal.is_unrestricted or principal.may(Role.READ, keyspace, key)
+    )

@@ -71,6 +71,12 @@ class Relay:
             yield from wait(asyncio.sleep(self._end_pass()))
         return count
 
+    def count_receivers(self, publication: Publication) -> int:
+        """Return the result that `publish` would have now, without sending the message."""
+        keyspace, channel, _, is_sharded, _ = publication
+        kind = Kind.SHARD_CHANNEL if is_sharded else Kind.CHANNEL
+        return self.broker.count_receivers(channel, keyspace, kind)
+
     def announce(self, batch: Sequence[Publication]) -> None:
         """Send the node's own messages to all nodes. Unlike a client, the node cannot wait."""
         for queue in self.queues():

@@ -12,6 +12,7 @@ from kvnode.redis.procedures.steps import Steps, wait
 from kvnode.redis.protocol.arguments import NOT_AN_INTEGER, syntax_error
 from kvnode.redis.protocol.replies import OK, QUOTED, CommandError, Reply
 from kvnode.redis.state.session import Session
+from kvnode.redis.values.buffer import unbuffered
 from kvnode.runtime.access.audit import note
 from kvproto import kv_pb2
 from kvproto.text.formatting import printable
@@ -50,7 +51,7 @@ def select(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 def flushdb(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Delete all keys and collections of the selected keyspace."""
     _check_mode(arguments)
-    yield from wait(_flush(session, (session.keyspace,)))
+    yield from unbuffered(session, wait(_flush(session, (session.keyspace,))))
     return OK
 
 
@@ -65,7 +66,7 @@ def flushdb(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 def flushall(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Delete all keys and collections of the databases 0 to 15."""
     _check_mode(arguments)
-    yield from wait(_flush(session, DATABASES))
+    yield from unbuffered(session, wait(_flush(session, DATABASES)))
     return OK
 
 

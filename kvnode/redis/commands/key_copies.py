@@ -24,6 +24,7 @@ from kvnode.redis.typed.member_writes import (
     write_members,
 )
 from kvnode.redis.values.access import for_writer
+from kvnode.redis.values.buffer import buffer_of
 from kvnode.redis.values.headers import find_keys, header_read
 from kvnode.redis.values.rewrites import write_if
 from kvnode.redis.values.stored import content, discard, store
@@ -115,6 +116,8 @@ def _read_members(
 def _fill(session: Session, key: bytes, copy: Copy) -> Steps[None]:
     assert copy.key_type is not None
     if copy.key_type is KeyType.LIST:
+        if (buffer := buffer_of(session)) is not None:
+            buffer.is_exclusive = True  # It may therefore borrow the list.
         yield from run_handler(session, b"RPUSH", key, *[item for _, item in copy.members])
     elif copy.key_type is KeyType.SORTED_SET:
         yield from run_handler(

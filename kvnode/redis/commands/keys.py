@@ -29,7 +29,7 @@ from kvnode.redis.protocol.arguments import syntax_error
 from kvnode.redis.protocol.replies import OK, CommandError, Reply, Status
 from kvnode.redis.state.session import Session
 from kvnode.redis.state.terms import Attempt
-from kvnode.redis.typed.member_writes import STORED_MEMBERS_MAX
+from kvnode.redis.typed.member_writes import STORED_MEMBERS_MAX, after_write
 from kvnode.redis.values.access import checked, distinct, for_writer
 from kvnode.redis.values.attempts import own_write
 from kvnode.redis.values.headers import find_keys, header_read
@@ -121,8 +121,7 @@ def type_(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 @command(
     "RENAME", 3, keys=TWO_KEYS, roles=MOVES, order=Order.WRITE,
     availability=Availability.READ_AND_WRITE,
-    differences="After an UNCERTAIN error both keys may exist. "
-    + _COPIES_MEMBERS,
+    differences=_COPIES_MEMBERS,
 )  # fmt: skip
 def rename(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Rename a key, and replace any key with the new name."""
@@ -189,9 +188,6 @@ def _move(session: Session, source: bytes, target: bytes, *, replaces: bool) -> 
         raise CommandError("no such key")
     if not (yield from write_copy(session, target, contents, replaces=replaces)):
         return False
-    try:
+    with after_write(session, "the destination was written, but the source may still exist"):
         yield from execute(Write(session.keyspace, source, Delete()))
-    except CommandError as error:
-        text = f"the destination was written, but the source may still exist: {error}"
-        raise CommandError(text, "UNCERTAIN") from None
     return True

@@ -28,10 +28,11 @@ from kvnode.redis.state.list_entries import CLAIM_BYTES
 from kvnode.redis.state.session import Session
 from kvnode.redis.state.terms import HeldClaims
 from kvnode.redis.typed.blocking import block, has_left, timeout_of
-from kvnode.redis.typed.homes import Procedure, call_home
+from kvnode.redis.typed.homes import Procedure
 from kvnode.redis.typed.keys import TypedKey
 from kvnode.redis.typed.lists import procedures, pushes, takers
 from kvnode.redis.typed.lists.claims import POP_ITEMS_MAX
+from kvnode.redis.typed.lists.loans import call_list, may_borrow
 from kvnode.redis.typed.summaries import SKIP_COST
 from kvproto.formats.reasons import Reason
 
@@ -121,7 +122,7 @@ def lset(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 def _push(session: Session, arguments: list[bytes], end: bytes, must_exist: bool) -> Steps[Reply]:
     _, key, *items = arguments
     _require_storable(session, items)
-    if not (must_exist or session.may_block):
+    if not (must_exist or session.may_block or may_borrow(session)):
         return pushes.push_within_run(session, _used(session, key), end, items)
     return _call(session, key, procedures.list_push, end, b"1" * must_exist, *items)
 
@@ -292,6 +293,11 @@ def _pop_first(
         if session.waiter is not None and session.waiter.is_blocked and has_left(session):
             break
         TypedKey(session, key, KeyType.LIST)  # This checks the key's name.
+        if may_borrow(session):
+            most = min(count, POP_ITEMS_MAX)
+            if items := (yield from takers.pop_borrowed(session, key, end, most)):
+                return key, items
+            continue
         items, held = yield from takers.pop(session, key, end, min(count, POP_ITEMS_MAX))
         if items:
             claims = session.host, session.keyspace, key, held
@@ -357,6 +363,8 @@ def _move(
 ) -> Steps[bytes | None]:
     for key in (destination, source):
         TypedKey(session, key, KeyType.LIST)  # This checks the key's name.
+    if may_borrow(session):
+        return (yield from takers.move_borrowed(session, source, end, destination, to))
     items, held = yield from takers.move(session, source, end, destination, to)
     if not items:
         return None
@@ -372,7 +380,7 @@ def _move(
 
 
 def _call(session: Session, key: bytes, procedure: Procedure, *arguments: bytes) -> Steps[Any]:
-    return call_home(session, _used(session, key), procedure, list(arguments))
+    return call_list(session, _used(session, key), procedure, list(arguments))
 
 
 def _used(session: Session, key: bytes) -> bytes:

@@ -26,6 +26,7 @@ from kvnode.redis.procedures.steps import Steps, sleep
 from kvnode.redis.protocol.patterns import Pattern
 from kvnode.redis.protocol.replies import QUOTED, CommandError, Push, Reply, Several, WrongArity
 from kvnode.redis.state.session import Session
+from kvnode.redis.values.buffer import buffer_of
 from kvnode.redis.values.cursors import Matcher
 from kvnode.runtime.peers.publications import Publication
 from kvproto.text.formatting import printable
@@ -209,7 +210,11 @@ def _publish(session: Session, channel: bytes, message: bytes, *, is_sharded: bo
     _require_size("a channel name", channel, CHANNEL_BYTES_MAX)
     _require_size("a message", message, MESSAGE_BYTES_MAX)
     publication = Publication(session.keyspace, channel, message, is_sharded)
-    return (yield from session.host.relay.publish(publication))
+    relay = session.host.relay
+    if (buffer := buffer_of(session)) is None:
+        return (yield from relay.publish(publication))
+    buffer.send_later(relay.publish(publication), publication.size)
+    return relay.count_receivers(publication)
 
 
 def _subscribe(session: Session, kind: Kind, names: list[bytes]) -> Steps[Reply]:

@@ -19,14 +19,15 @@ from kvnode.redis.execution.table import (
     command,
     counted_keys,
 )
-from kvnode.redis.isolation.buffer import NeedsLocks
 from kvnode.redis.isolation.scripts import Calls, run_script
+from kvnode.redis.isolation.string_runs import NotOneString
 from kvnode.redis.lua.cache import Script, parse, sha_of
 from kvnode.redis.lua.workers import Kind, Message, Stopped, Worker
 from kvnode.redis.procedures.steps import Steps, wait
 from kvnode.redis.protocol.arguments import integer
 from kvnode.redis.protocol.replies import OK, QUOTED, CommandError, Encoded, Reply
 from kvnode.redis.state.session import Session
+from kvnode.redis.values.latching import StartAgain
 from kvproto.text.formatting import printable
 
 log = logging.getLogger(__name__)
@@ -103,16 +104,18 @@ def flush(session: Session, arguments: list[bytes]) -> Reply:
     "SCRIPT KILL", 2,
     differences="Several scripts can run at once, and other clients never get BUSY. It stops the "
     "caller's scripts on this node that have run for 100 ms; an administrator stops those of all "
-    "users. A script on one string key can be stopped even after a write, which is then undone.",
+    "users. A script can be stopped even after a write, unless it had to store that early.",
 )  # fmt: skip
 def kill(session: Session, _: list[bytes]) -> Reply:
-    """Stop the running scripts that have not written."""
+    """Stop the running scripts that have stored nothing."""
     user, is_admin = _user_of(session), session.user().may(Role.ADMIN)
     slow = [each for each in session.host.workers.busy if monotonic() - each.began_at >= _BUSY_S]
     if not (own := [each for each in slow if is_admin or each.user == user]):
         raise CommandError("No scripts in execution right now.", "NOTBUSY")
-    if not (harmless := [each for each in own if not each.has_written]):
-        text = "the script has already written, so it runs until it ends or reaches a time limit"
+    if not (harmless := [each for each in own if not each.has_stored()]):
+        text = (
+            "the script has already stored writes, so it runs until it ends or reaches a time limit"
+        )
         raise CommandError(text, "UNKILLABLE")
     for worker in harmless:
         worker.stop("Script killed by user with SCRIPT KILL")
@@ -149,6 +152,7 @@ def _in_worker(
     """Have a worker compile a script, and run it unless `calls` is None. Return its reply."""
     host, user = session.host, _user_of(session)
     worker = yield from wait(host.workers.take(user, host.limits))
+    worker.has_stored = lambda: calls is not None and calls.has_stored
     try:
         message = yield from wait(worker.exchange(request))
         if message.kind is Kind.SYNTAX_ERROR:
@@ -160,7 +164,7 @@ def _in_worker(
             message = yield from wait(
                 worker.exchange(answer, 3 if message.kind is Kind.CALL_3 else 2)
             )
-    except (NeedsLocks, CommandError):
+    except (NotOneString, StartAgain, CommandError):
         yield from wait(_unwind(worker))
         raise
     except Stopped as stopped:
@@ -185,7 +189,7 @@ def _answer(worker: Worker, calls: Calls, message: Message) -> Steps[Reply]:
     if message.kind is Kind.CHECK_RIGHTS:
         return calls.has_rights(reader.gets())
     calls.session.protocol = 3 if message.kind is Kind.CALL_3 else 2
-    return (yield from calls.run(reader.gets(), worker.note_write))
+    return (yield from calls.run(reader.gets()))
 
 
 async def _unwind(worker: Worker) -> None:

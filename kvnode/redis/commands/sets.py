@@ -48,7 +48,6 @@ from kvnode.redis.typed.member_scans import (
 from kvnode.redis.typed.member_writes import (
     STORE_DIFFERENCES,
     STORED_MEMBERS_MAX,
-    after_write,
     replace_key,
     write_members,
 )
@@ -112,8 +111,7 @@ def smove(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     if member is None or source.key == target.key:
         return member is not None
     yield from target.write({name: member.value})
-    with after_write("the member was added, but it may still be in the source"):
-        yield from source.write({name: None})
+    yield from source.write({name: None})
     yield from source.after_removal()
     return 1
 

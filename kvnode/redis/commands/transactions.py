@@ -1,7 +1,8 @@
 """MULTI, EXEC and WATCH.
 
 A transaction is a pipeline whose commands are all checked first, and whose keys are latched
-together. kvnode.redis.isolation.watching adds the checks that follow WATCH.
+together. Its writes wait for one commit. kvnode.redis.isolation.watching adds the checks that
+follow WATCH.
 """
 
 from __future__ import annotations
@@ -11,15 +12,18 @@ from time import monotonic
 
 from kvnode.redis.execution.admission import admit, claim
 from kvnode.redis.execution.dispatch import waves_of
-from kvnode.redis.execution.resends import without_resend
+from kvnode.redis.execution.resends import may_write, without_resend
 from kvnode.redis.execution.table import ALL_KEYS, READS, Allowed, Availability, command
-from kvnode.redis.isolation.locks import Locks
 from kvnode.redis.isolation.queued_keys import queued_keys
-from kvnode.redis.isolation.watching import run_watched, watch_keys
+from kvnode.redis.isolation.runs import require_complete, run_buffered
+from kvnode.redis.isolation.watching import run_transaction, watch_keys
 from kvnode.redis.procedures.steps import Steps, sleep
-from kvnode.redis.protocol.replies import OK, CommandError, Encoded, Reply, encode
+from kvnode.redis.protocol.replies import NULL_ARRAY, OK, CommandError, Encoded, Reply, encode
 from kvnode.redis.state.session import Session, Transaction
+from kvnode.redis.state.watch import WATCH_BYTES_MAX
+from kvnode.redis.typed.lists.takers import claim_popped
 from kvnode.redis.values.latching import take_latches
+from kvnode.redis.values.leases import Name
 
 _TURN_S = 0.003
 """How long EXEC runs commands that need no waiting, before it lets other connections run."""
@@ -51,7 +55,13 @@ def exec_(session: Session, _: list[bytes]) -> Steps[Reply]:
     watch = session.end_watch()
     if transaction.has_error:
         raise CommandError("Transaction discarded because of previous errors.", "EXECABORT")
+    if watch is not None and watch.is_full:
+        why = f"the reads since WATCH, which EXEC repeats, exceed {WATCH_BYTES_MAX:,} bytes"
+        raise CommandError(f"Transaction discarded because of: {why}", "EXECABORT")
+    if watch is not None and watch.has_changed:
+        return NULL_ARRAY
     queued = yield from queued_keys(session, transaction.commands, watch)
+    session.latches.needs_majority = watch is not None or queued.has_script
     yield from take_latches(session, queued.latches)
     assert session.whole is not None
     if queued.growing:
@@ -59,10 +69,18 @@ def exec_(session: Session, _: list[bytes]) -> Steps[Reply]:
         admit(session, queued.growing)
     # A refused command would not stop the later ones, so a transaction must finish from here on.
     session.whole.is_decided = session.whole.must_finish = True
-    run = partial(_run, transaction)
-    if watch is None:
-        return (yield from run(session, None))
-    return (yield from run_watched(session, watch, transaction.commands, queued.written, run))
+    keyspace = session.keyspace
+
+    def attempt() -> Steps[Reply]:
+        session.keyspace = keyspace  # An earlier attempt may have run SELECT.
+        run = partial(_run, transaction, session)
+        reply = yield from run_transaction(session, watch, transaction.commands, run)
+        yield from claim_popped(session)
+        return reply
+
+    names = [*(Name(*each) for each in (watch.states if watch else ())), *queued.written]
+    uses_reads = watch is not None or transaction.may_read
+    return (yield from run_buffered(session, names, attempt, uses_reads=uses_reads))
 
 
 @command("DISCARD", 1, allowed=Allowed.IN_MULTI)
@@ -79,9 +97,8 @@ def discard(session: Session, _: list[bytes]) -> Reply:
     "WATCH", -2, keys=ALL_KEYS, roles=READS, allowed=Allowed.IN_MULTI,
     availability=Availability.MAJORITY,
     differences="EXEC finds changes by comparing, so it misses a key that was created and "
-    "deleted again. Without a summary on which the replicas agree, as at a key's first WATCH, it "
-    "covers only the first and the last 256 members of a hash, set, list or other typed key, and "
-    "those that the connection then reads.",
+    "deleted again. Until a typed key has a summary on which the replicas agree, as at its first "
+    "WATCH, the time grows with the number of its members.",
 )  # fmt: skip
 def watch_(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Make the next EXEC fail if one of the keys changes."""
@@ -98,23 +115,25 @@ def unwatch(session: Session, _: list[bytes]) -> Reply:
     return OK
 
 
-def _run(transaction: Transaction, session: Session, locks: Locks | None) -> Steps[Reply]:
-    session.may_block, session.locks = False, locks
+def _run(transaction: Transaction, session: Session) -> Steps[Reply]:
+    session.may_block = False
     try:
-        return (yield from _run_waves(transaction, session, locks))
+        return (yield from _run_waves(transaction, session))
     finally:
-        session.may_block, session.locks = True, None
+        session.may_block = True
 
 
-def _run_waves(transaction: Transaction, session: Session, locks: Locks | None) -> Steps[Reply]:
+def _run_waves(transaction: Transaction, session: Session) -> Steps[Reply]:
     """Run all commands. Their replies are encoded at once, which reveals and bounds their size."""
     host, size, turn_end = session.host, 0, monotonic() + _TURN_S
     limit, pieces = host.limits.client_bytes, Encoded([b"*%d\r\n" % len(transaction.commands)])
     for wave in waves_of(session, transaction.commands):
         session.client.hold(transaction.size + size)
-        if locks is not None:
-            yield from _keep(locks, has_begun=size > 0)
-        for reply in (yield from wave.run(session, is_latched=True)):
+        replies = yield from wave.run(session, is_latched=True)
+        for call, reply in zip(wave.calls, replies, strict=True):
+            require_complete(
+                session, reply, is_write=bool(call.command and may_write(call.command))
+            )
             data = _encoded(
                 without_resend(reply) if transaction.may_write else reply, session.protocol
             )
@@ -130,15 +149,6 @@ def _run_waves(transaction: Transaction, session: Session, locks: Locks | None) 
             yield from sleep(0)
             turn_end = monotonic() + _TURN_S
     return pieces
-
-
-def _keep(locks: Locks, *, has_begun: bool) -> Steps[None]:
-    try:
-        yield from locks.keep()
-    except CommandError as error:
-        if not has_begun:
-            raise
-        raise CommandError(f"only some of the commands ran: {error}", "UNCERTAIN") from None
 
 
 def _encoded(reply: Reply, protocol: int) -> bytes:

@@ -23,11 +23,12 @@ from typing import Any
 
 from kvnode.core.messages.events import ErrorCode
 from kvnode.core.requests.latches.table import EXCLUSIVE, Modes, can_share
+from kvnode.core.ring.rights import Role
 from kvnode.core.ring.topology import Evict
 from kvnode.redis.execution.admission import admit_command, release
 from kvnode.redis.execution.combining import COMBINED, join_similar, run_combined
 from kvnode.redis.execution.event_rules import observe, order_of_observed
-from kvnode.redis.execution.latch_modes import modes_of_call, modes_of_keys, pins_of_keys
+from kvnode.redis.execution.latch_modes import modes_of_call, pins_of_keys
 from kvnode.redis.execution.observation import Observation
 from kvnode.redis.execution.refusals import reason_for
 from kvnode.redis.execution.resends import may_write
@@ -53,10 +54,12 @@ from kvnode.redis.protocol.reply_memory import Postponed, ReplyMemory, size_of_r
 from kvnode.redis.state.session import Session, Transaction
 from kvnode.redis.state.shared_calls import ALONE
 from kvnode.redis.state.watch import Watch
+from kvnode.redis.values.buffer import WriteBuffer, buffered
 from kvnode.redis.values.headers import retire_if_empty
-from kvnode.redis.values.latching import NeedsKeyAlone, release_latches, take_latches, widen_latches
+from kvnode.redis.values.latching import StartAgain, release_latches, take_latches
 from kvnode.redis.values.matches import with_matches
 from kvnode.redis.values.wholes import as_whole, new_moment
+from kvnode.runtime.clock import now_us
 from kvproto.text.formatting import printable
 
 ARGUMENTS_MAX = 250_000
@@ -81,7 +84,8 @@ _NAME_BYTES_MAX = 32
 _RUN_ALONE = (Order.ALONE, Order.POP)
 _READ, _PUT, _PUSH, _MEMBERS = Order.READ, Order.PUT, Order.PUSH, Order.MEMBERS
 """Access to enum members is slow."""
-_RUN_OTHERS = frozenset(("EXEC", "EVAL", "EVAL_RO", "EVALSHA", "EVALSHA_RO"))
+_SCRIPTS = frozenset(("EVAL", "EVAL_RO", "EVALSHA", "EVALSHA_RO"))
+_RUN_OTHERS = _SCRIPTS | {"EXEC"}
 _QUEUED = Status("QUEUED")
 
 
@@ -187,7 +191,9 @@ class Wave:
         stages, count, first = self._stages, len(self.calls), self.calls[0]
         share = None
         if not is_latched:
-            session.latches.is_alone = stages is None
+            held, name = session.latches, first.command and first.command.name
+            held.is_alone, held.needs_majority = stages is None, name in _SCRIPTS
+            held.began_us = now_us() if name in _RUN_OTHERS else 0
             if (latches := (stages or first).latches) and (
                 latches := self._to_take(session, latches)
             ):
@@ -420,6 +426,8 @@ def _run_call(
             memory.hold(size_of_reply(reply))  # The reply waits for the rest of its wave.
     except Postponed:
         return None
+    except StartAgain:  # The transaction or the script around this command does.
+        raise
     except CommandError as error:
         took_us = stats.note_error(command.name, began_ns + session.blocked_ns, error)
         if took_us >= SLOW_US:
@@ -465,15 +473,17 @@ def _begin_whole(session: Session, call: Call, handler: Handler) -> Steps[Reply]
 
 
 def _run_whole(session: Session, call: Call, handler: Handler) -> Steps[Reply]:
-    whole = session.whole
-    assert call.command is not None
+    whole, command = session.whole, call.command
+    assert command is not None
+    attempt = partial(_run_handler, session, call, handler)
     try:
-        admit_command(session, call.command, call.arguments)
-        return (yield from _run_handler(session, call, handler))
-    except NeedsKeyAlone:
-        modes = modes_of_keys(session.keyspace, call.keys, is_read_only=False)
-        yield from widen_latches(session, session.keyspace, modes)
-        return (yield from _run_handler(session, call, handler))
+        admit_command(session, command, call.arguments)
+        if (
+            Role.WRITE not in command.roles or command.name in _RUN_OTHERS
+        ):  # Those buffer themselves.
+            return (yield from attempt())
+        uses_reads = len(call.keys) > 1 and Role.READ in command.roles
+        return (yield from buffered(partial(WriteBuffer, session, uses_reads=uses_reads), attempt))
     finally:
         release(session.host, whole)
 

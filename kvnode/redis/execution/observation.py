@@ -6,7 +6,7 @@ reads under the command's latches.
 
 Invariants:
 - A command that fails has no events. A failed read of a rule never fails the command.
-- The events of a buffered run are published only after its commit.
+- The events of a transaction or a script are published only after its commit.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from kvnode.redis.procedures.steps import Steps, as_node
 from kvnode.redis.protocol.replies import CommandError, NullArray, Reply
 from kvnode.redis.state.session import Session, node_session
 from kvnode.redis.values.access import is_usable
+from kvnode.redis.values.buffer import after_commit
 from kvnode.redis.values.headers import find_keys
 from kvnode.runtime.peers.publications import Publication
 
@@ -119,18 +120,15 @@ class Observation:
     def publish(self) -> Steps[None]:
         """Publish the events that the keyspace's flags select."""
         keyspace = self._session.host.node.topology.keyspace(self._name)
-        messages = (each for event in self.events for each in messages_of(keyspace, *event))
-        return publish_events(self._session, messages)
+        messages = [each for event in self.events for each in messages_of(keyspace, *event)]
+        if messages:
+            yield from after_commit(self._session, _publish_all(self._session, messages))
 
     def _reader(self) -> Session:
         """Return a session with all rights, because the caller may have only the right to write."""
         return replace(node_session(self._session.host, self._name), whole=self._session.whole)
 
 
-def publish_events(session: Session, messages: Iterable[Publication]) -> Steps[None]:
-    """Send messages to all nodes, or keep them until the session's buffered run is committed."""
-    if session.uncommitted_events is not None:
-        session.uncommitted_events += messages
-        return
+def _publish_all(session: Session, messages: list[Publication]) -> Steps[None]:
     for message in messages:
         yield from session.host.relay.publish(message)

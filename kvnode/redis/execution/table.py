@@ -67,7 +67,9 @@ class Availability(Enum):
     ALL_PARTITIONS = "Needs r replicas of every partition."
     MEMBERS = "Needs a majority of the cluster's nodes."
     REACHABLE = "Reaches only the nodes on its own side."
-    AS_QUEUED = "As each of the queued commands. Those that have run are not rolled back."
+    AS_QUEUED = (
+        "As each of the queued commands. If a write fails for lack of replicas, none is made."
+    )
 
 
 class Allowed(Flag):

@@ -1,22 +1,19 @@
-"""Keeps runs from overlapping even if a latch is lost, by a stored lock on each of their keys.
+"""Keeps runs apart from those of 0.8.0, which rely on a stored lock on each of their keys.
 
-A lock is a lease (kvnode.redis.values.leases) with a name of its own, so the commands of
-the run can still take the key's ordinary lease.
+Runs take these locks only while a member has that release (`FeatureLevel.BUFFERED_RUNS`). A lock is
+a lease (kvnode.redis.values.leases) with a name of its own, so the commands of the run can still
+take the key's ordinary lease.
 
 Invariants:
-- A run that waits for a lock holds only locks that sort before it, so runs cannot deadlock.
-- A run starts commands only while at least half of each lease is left, and reports success only if
-  it has held every lock until its last command has ended.
-- Locks are also renewed during a command, which may take longer than a lease lasts.
 
-A run has its latches first, so it finds a lock taken only after a failure, or if latches do not
-reach beyond its node. It then polls about as often as a lease can change hands.
+- A run that waits for a lock holds only locks that sort before it, so runs cannot deadlock.
+- A run reports success only if it has held every lock until its commit has ended.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from math import log2
 from typing import TypeVar
@@ -34,8 +31,6 @@ from kvproto.policy.backoff import backoff
 
 T = TypeVar("T")
 
-LOCKS_MAX = 1_024
-"""The most keys that one run can lock."""
 _LOCKS_PER_STEP = 32
 _CHECKS_PER_LEASE = 10
 _PURPOSE = b"lock"
@@ -44,36 +39,20 @@ _GROWTH = log2(1.25)
 """The doublings that make a pause a quarter longer."""
 
 
-def require_allowed(session: Session) -> None:
-    """Refuse a run that is not atomic, if the node is configured to do so."""
-    if not session.host.limits.multi_key_scripts:
-        raise CommandError(
-            "a script or a watched transaction must use one string key only, because "
-            "multi_key_scripts is false",
-            "CROSSSLOT",
-        )
-
-
-def run_locked(
-    session: Session, names: Iterable[Name], run: Callable[[Locks], Steps[T]]
-) -> Steps[T]:
-    """Lock keys, and return the result of `run`, which must call `Locks.keep` before each command.
+def run_locked(session: Session, names: Iterable[Name], steps: Steps[T]) -> Steps[T]:
+    """Lock keys, and return the result of a generator that has not been started.
 
     Raises:
-        CommandError: The keys could not be locked, a lock was lost, or `run` raised it.
+        CommandError: The keys could not be locked, a lock was lost, or `steps` raised it.
     """
-    require_allowed(session)
     wanted = sorted(name for name in dict.fromkeys(names) if _is_lockable(session, name))
-    if len(wanted) > LOCKS_MAX:
-        what = "a script or a watched transaction"
-        raise CommandError(f"{what} can lock at most {LOCKS_MAX:,} keys, got {len(wanted):,}")
     locks, matched = Locks(session), [*session.latches.matches]
     try:
         yield from locks.acquire(wanted, now_us() + 1_000 * longest_wait_ms(session))
         if wanted:
             yield from compare_again(session, matched)
         with locks.kept_in_background():
-            result = yield from run(locks)
+            result = yield from steps
     except Exception:
         yield from locks.release()
         raise
@@ -145,7 +124,7 @@ class Locks:
 
     @contextmanager
     def kept_in_background(self) -> Iterator[None]:
-        """Run `keep` regularly during a block. The run's next `keep` notices a failure."""
+        """Run `keep` regularly during a block. `release` notices a failure."""
         interval_s = leases.lease_ms(self._session) / 1_000 / _CHECKS_PER_LEASE
         timer: asyncio.TimerHandle
 

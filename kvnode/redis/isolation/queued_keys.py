@@ -27,13 +27,14 @@ class QueuedKeys(NamedTuple):
     """The keys that its commands may write, or that its scripts declare."""
     growing: list[Name]
     """All keys that it may write if one of its commands can add data, and otherwise none."""
+    has_script: bool
 
 
 def queued_keys(
     session: Session, commands: Sequence[list[bytes]], watch: Watch | None
 ) -> Steps[QueuedKeys]:
     """Return a transaction's keys, each in the keyspace that the SELECTs before it will choose."""
-    selecting, may_write, may_add = replace(session), False, False
+    selecting, may_write, may_add, has_script = replace(session), False, False, False
     used: dict[str, list[bytes]] = {}
     written: list[Name] = []
     for keyspace, key in watch.states if watch is not None else ():
@@ -50,6 +51,7 @@ def queued_keys(
             if Role.WRITE in command.roles or command.group == "scripts":
                 written += [Name(keyspace, key) for key in keys]
         may_add |= adds_data(command)
+        has_script |= command.group == "scripts" and bool(command.roles)
         may_write |= Role.WRITE in command.roles
         selecting.keyspace = keyspace_after(selecting, command, arguments)
     # One mode serves all keys, because a script may write a key that it has not declared.
@@ -57,4 +59,4 @@ def queued_keys(
         name: modes_of_keys(name, dict.fromkeys(keys), is_read_only=not may_write)
         for name, keys in used.items()
     }
-    return QueuedKeys(latches, written, written if may_add else [])
+    return QueuedKeys(latches, written, written if may_add else [], has_script)

@@ -2,8 +2,8 @@
 
 Invariants:
 - Each command is checked as if the script's caller had sent it.
-- A script that fails after its first write never gets an error which says that nothing was applied.
-  It may return an OOM of its own, such as one that it has caught before that write.
+- A script that raises an error commits its earlier writes, as in Redis, unless the error says that
+  nothing was applied. It may return an OOM of its own, such as one that it has caught.
 - If a script's reply is lost, its pops are undone only if it has written nothing else.
 """
 
@@ -21,99 +21,109 @@ from kvnode.redis.execution.dispatch import find_command, run_alone
 from kvnode.redis.execution.latch_modes import modes_of_keys
 from kvnode.redis.execution.rights import is_permitted, selected_keys
 from kvnode.redis.execution.table import NO_KEYS, Command
-from kvnode.redis.isolation.buffer import Load, NeedsLocks, fits, run_atomically
-from kvnode.redis.isolation.locks import Locks, require_allowed, run_locked
+from kvnode.redis.isolation.runs import NOT_APPLIED, require_client, require_complete, run_buffered
+from kvnode.redis.isolation.string_runs import (
+    NotOneString,
+    StringBuffer,
+    fits,
+    require_several_keys_allowed,
+    run_on_string,
+)
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.replies import CommandError, Reply, WrongArity
 from kvnode.redis.state.session import FollowUp, Session
+from kvnode.redis.typed.lists.takers import claim_popped, confirm_popped
 from kvnode.redis.values.access import is_usable
+from kvnode.redis.values.buffer import buffer_of
 from kvnode.redis.values.latching import (
-    contended,
-    longest_wait_ms,
-    request_latches,
-    suspend_latches,
     take_latches,
 )
 from kvnode.redis.values.leases import Name
-from kvnode.runtime.clock import now_us
 
 _KEYLESS_WRITES = frozenset({"FLUSHALL", "FLUSHDB", "PUBLISH", "SPUBLISH"})
 _KEYLESS_READS = frozenset(
     {"DBSIZE", "ECHO", "INFO", "KEYS", "PING", "RANDOMKEY", "SCAN", "SELECT", "TIME"}
 )
 _LIST_POPS = frozenset({"BLMPOP", "BLPOP", "BRPOP", "LMPOP", "LPOP", "RPOP"})
-_NOT_APPLIED = ("NOREPLICAS", "OOM", "TRYAGAIN")
-"""The codes after which a client may repeat a command, because it has had no effect."""
-_RESTART_AFTER_MS = 50
-"""How long a script that has not written waits for an undeclared key, before it starts again."""
-
-
-class _KeyIsBusy(NeedsLocks):
-    """The script has had no effect, and must start again with the latches of all keys it used."""
 
 
 class Calls:
-    """Runs the commands of one attempt of a script."""
+    """Runs the commands of one attempt of a script.
+
+    Args:
+        session: The script's session.
+        is_read_only: Whether writes are refused.
+        names: The keys that the script declares.
+        string: Set if that is one key, which may be a string.
+    """
 
     def __init__(
-        self,
-        session: Session,
-        *,
-        is_read_only: bool,
-        locks: Locks | None,
-        names: Sequence[Name] = (),
-        load: Load | None = None,
-    ) -> None:
+        self, session: Session, *, is_read_only: bool, names: Sequence[Name] = (),
+        string: StringBuffer | None = None,
+    ) -> None:  # fmt: skip
         self.session = replace(session, may_block=False, watch=None, follow_ups=[])
         """A copy, so that the script's SELECT does not outlast it."""
-        self._is_read_only, self._locks, self._names = is_read_only, locks, names
-        self._key, self._load = names[0].key if names else None, load
-        self._may_restart = session.may_block  # A transaction around it may have written.
-        self.has_written = False
-        """Whether a write has begun that stays if the script is stopped."""
-        self._may_have_stored_items = False
-        self.has_failed = False
-        """Whether a command has failed in the store since the first write began."""
+        self._is_read_only, self._names, self._string = is_read_only, names, string
+        self._buffer, self._moment = buffer_of(session), session.moment
+        self.only_pops = True
+        """Whether the script has written nothing except by pops from lists."""
 
-    def run(
-        self, arguments: list[bytes], on_write: Callable[[], None] = lambda: None
-    ) -> Steps[Reply]:
-        """Return a command's reply, which may be an error. `on_write` precedes a lasting write.
+    @property
+    def has_stored(self) -> bool:
+        """Whether a write has begun that stays if the script is stopped."""
+        return self._buffer is not None and self._buffer.has_stored
+
+    def run(self, arguments: list[bytes]) -> Steps[Reply]:
+        """Return a command's reply, which may be an error.
 
         Raises:
-            NeedsLocks: The attempt must be abandoned.
-            CommandError: The script must stop, because it has lost a lock or cannot read its key.
+            NotOneString, StartAgain: The attempt must be abandoned.
+            CommandError: The script must stop.
         """
+        require_client(session := self.session)
         try:
             command = self._check(arguments)
         except CommandError as error:
             return error
-        if not is_permitted(self.session, command, arguments):
-            return (yield from run_alone(self.session, arguments))  # It logs the denial.
-        if self._locks is None:
-            if not fits(self._key, command, keys := command.keys.of(arguments)):
-                raise NeedsLocks
-            if keys and self._load is not None:
-                yield from self._load()
-        else:
-            yield from self._latch(command, arguments)
-            yield from self._locks.keep()
-            if _is_write(command):
-                try:
-                    self._admit(command, arguments)
-                except CommandError as error:
-                    return error
-                self.has_written = True
-                self._may_have_stored_items |= command.name not in _LIST_POPS
-                on_write()
-        reply = yield from run_alone(self.session, arguments)
-        if self.has_written and isinstance(reply, CommandError):
-            self.has_failed |= reply.code in (*_NOT_APPLIED, "UNCERTAIN")
+        if not is_permitted(session, command, arguments):
+            return (yield from run_alone(session, arguments))  # It logs the denial.
+        keys, string = command.keys.of(arguments), self._string
+        if fits(None, command, keys) and not keys:
+            return (yield from run_alone(session, arguments))
+        if string is not None and fits(string.key, command, keys) and (yield from string.load()):
+            return (yield from self._run_on_string(string, arguments))
+        self._leave_string()
+        yield from self._latch(command, arguments)
+        if is_write := _is_write(command):
+            try:
+                self._admit(command, arguments)
+            except CommandError as error:
+                return error
+            self.only_pops &= command.name in _LIST_POPS
+        reply = yield from run_alone(session, arguments)
+        require_complete(session, reply, is_write=is_write)
         return reply
+
+    def _run_on_string(self, string: StringBuffer, arguments: list[bytes]) -> Steps[Reply]:
+        if (whole := self.session.whole) is not None and not whole.is_decided:
+            admit_one_write(self.session, self._names)
+        return string.run(run_alone(self.session, arguments))
+
+    def _leave_string(self) -> None:
+        """Go on with the run's own buffer, because the script does not use just one string key."""
+        require_several_keys_allowed(self.session)
+        string, self._string = self._string, None
+        if string is None or string.seen is None:
+            return
+        if (whole := self.session.whole) is not None:
+            whole.moment = whole.moment._replace(is_admitted=self._moment.is_admitted)
+        if string.is_changed:
+            raise NotOneString
+        string.seen = None
 
     def follow_ups(self) -> list[FollowUp]:
         """Return the work that must follow the script's reply."""
-        if self._may_have_stored_items:  # An item that returned to its list would exist twice.
+        if not self.only_pops:  # An item that returned to its list would exist twice.
             return [each._replace(if_lost=None) for each in self.session.follow_ups]
         return self.session.follow_ups
 
@@ -142,11 +152,7 @@ class Calls:
         session = self.session
         keys = selected_keys(session, command, arguments)
         modes = modes_of_keys(session.keyspace, keys, is_read_only=self._is_read_only)
-        wanted = {session.keyspace: modes}
-        if self.has_written or not self._may_restart:
-            yield from take_latches(session, wanted)
-        elif not (yield from request_latches(session, wanted, _RESTART_AFTER_MS)):
-            raise _KeyIsBusy
+        yield from take_latches(session, {session.keyspace: modes})
 
     def _check(self, arguments: list[bytes]) -> Command:
         try:
@@ -180,42 +186,41 @@ def run_script(
     """
     names = [Name(session.keyspace, key) for key in dict.fromkeys(keys) if is_usable(key)]
 
-    def buffered(inner: Session, load: Load | None = None) -> Steps[Reply]:
-        return body(Calls(inner, is_read_only=is_read_only, locks=None, names=names, load=load))
+    is_outermost = buffer_of(session) is None
 
-    def locked(locks: Locks) -> Steps[Reply]:
-        calls = Calls(session, is_read_only=is_read_only, locks=locks, names=names)
+    def run_body(string: StringBuffer | None) -> Steps[Reply]:
+        calls = Calls(session, is_read_only=is_read_only, names=names, string=string)
         try:
             reply = yield from body(calls)
-        except CommandError as error:
-            raise _uncertain(error) if calls.has_written else error from None
         finally:
             session.follow_ups += calls.follow_ups()
-        code = reply.code if isinstance(reply, CommandError) else ""
-        is_misleading = calls.has_failed if code == "OOM" else code in _NOT_APPLIED
-        return _uncertain(reply) if is_misleading and calls.has_written else reply
+        require_client(session)
+        if isinstance(reply, CommandError) and reply.code in (*NOT_APPLIED, "UNCERTAIN"):
+            raise reply
+        if calls.only_pops and is_outermost:
+            yield from claim_popped(session)
+        elif not calls.only_pops:
+            confirm_popped(session)
+        return reply
 
-    whole, moment = session.whole, session.moment
-    try:
+    def attempt() -> Steps[Reply]:
+        if len(names) > 1:
+            require_several_keys_allowed(session)
         if len(names) == 1:
-            if whole is not None and not whole.is_decided:
-                admit_one_write(session, names)
-            return _raising((yield from run_atomically(session, names[0].key, buffered)))
-        if not names and not session.host.limits.multi_key_scripts:
-            return _raising((yield from buffered(session)))
-    except NeedsLocks:
-        require_allowed(session)
-        if whole is not None:
-            whole.moment = whole.moment._replace(is_admitted=moment.is_admitted)
-    if isinstance(session.locks, Locks):  # The EXEC around the script has locked its keys.
-        return _raising((yield from locked(session.locks)))
-    deadline_us = now_us() + 1_000 * longest_wait_ms(session)
-    while True:
-        with suppress(_KeyIsBusy):
-            return _raising((yield from run_locked(session, names, locked)))
-        if now_us() >= deadline_us:
-            raise contended()
-        yield from take_latches(session, suspend_latches(session))
+            with suppress(NotOneString):
+                return (yield from run_on_string(session, names[0].key, run_body))
+        return (yield from run_body(None))
+
+    if (outer := buffer_of(session)) is None:
+        return _raising((yield from run_buffered(session, names, attempt, uses_reads=True)))
+    writes_before = outer.writes
+    try:
+        reply = yield from attempt()
+    except CommandError as error:
+        if outer.writes != writes_before:  # The transaction must not commit a part of the script.
+            outer.failure = outer.failure or error
+        raise
+    return _raising(reply)
 
 
 def is_allowed_in_scripts(command: Command) -> bool:
@@ -227,11 +232,6 @@ def is_allowed_in_scripts(command: Command) -> bool:
 
 def _is_write(command: Command) -> bool:
     return Role.WRITE in command.roles or command.name in _KEYLESS_WRITES
-
-
-def _uncertain(error: Reply) -> CommandError:
-    why = str(error).removeprefix("ERR ")
-    return CommandError(f"the script may have made only some of its writes: {why}", "UNCERTAIN")
 
 
 def _raising(reply: Reply) -> Reply:

@@ -1,32 +1,34 @@
-"""WATCH, and the EXEC that follows it.
+"""WATCH, and the checks with which EXEC begins.
 
 Invariants:
 - The queued commands run only if the watched keys, and the client's reads of them, are unchanged.
-- That check and the commands form one run: atomic on one string key, and under locks otherwise.
+- That check covers every member, and is made under the latches with which the commands commit.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 
 from kvnode.redis.execution.dispatch import find_command, run_alone
-from kvnode.redis.isolation.buffer import Load, NeedsLocks, fits, run_atomically
+from kvnode.redis.execution.table import Order
 from kvnode.redis.isolation.contention import note_conflict, take_turn
 from kvnode.redis.isolation.key_states import state_of
-from kvnode.redis.isolation.locks import Locks, run_locked
+from kvnode.redis.isolation.string_runs import (
+    NotOneString,
+    StringBuffer,
+    fits,
+    require_several_keys_allowed,
+    run_on_string,
+)
 from kvnode.redis.procedures.steps import Steps, together
 from kvnode.redis.protocol.replies import NULL_ARRAY, CommandError, Reply
 from kvnode.redis.state.session import Session
-from kvnode.redis.state.watch import WATCH_BYTES_MAX, WATCHED_KEYS_MAX, KeyState, Watch, digest_of
-from kvnode.redis.values.access import distinct
+from kvnode.redis.state.watch import WATCHED_KEYS_MAX, KeyState, Watch, digest_of
+from kvnode.redis.values.access import distinct, is_usable
 from kvnode.redis.values.headers import PROBES_AT_ONCE
 from kvnode.redis.values.leases import Name
-
-RunQueued = Callable[[Session, Locks | None], Steps[Reply]]
-"""Runs a transaction's commands, and returns the reply of EXEC."""
 
 
 def watch_keys(session: Session, keys: Sequence[bytes]) -> Steps[None]:
@@ -43,53 +45,49 @@ def watch_keys(session: Session, keys: Sequence[bytes]) -> Steps[None]:
             raise CommandError(f"a connection can watch at most {WATCHED_KEYS_MAX:,} keys")
         if not watch.states:
             yield from take_turn(session, watch, names)
-        for name, state in zip(names, (yield from _states(session, names, {})), strict=True):
+        for name, state in zip(names, (yield from _states(session, names)), strict=True):
             watch.add(*name, state)
     except CommandError:
         watch.has_changed = True  # A client that pipelines has already sent its EXEC.
         raise
 
 
-def run_watched(
+def run_transaction(
     session: Session,
-    watch: Watch,
+    watch: Watch | None,
     commands: Sequence[list[bytes]],
-    written: list[Name],
-    run_queued: RunQueued,
+    run_queued: Callable[[], Steps[Reply]],
 ) -> Steps[Reply]:
-    """Run a transaction unless a watched key has changed, and return the reply of EXEC.
+    """Make one attempt of a transaction unless a watched key has changed, and return its reply.
 
     Raises:
-        CommandError: The transaction did not run, or the code is UNCERTAIN.
+        CommandError: The transaction has failed as a whole.
     """
-    if watch.is_full:
-        why = f"the reads since WATCH, which EXEC repeats, exceed {WATCH_BYTES_MAX:,} bytes"
-        raise CommandError(f"Transaction discarded because of: {why}", "EXECABORT")
-    if watch.has_changed:
-        return NULL_ARRAY
 
-    def run(inner: Session, locks: Locks | None = None) -> Steps[Reply]:
-        if not (yield from records_are_unchanged(inner, watch)):
+    def run() -> Steps[Reply]:
+        if watch is not None and not (yield from records_are_unchanged(session, watch)):
             note_conflict(session, watch)
             return NULL_ARRAY
-        if not (yield from reads_are_unchanged(inner, watch)):
+        if watch is not None and not (yield from reads_are_unchanged(session, watch)):
             return NULL_ARRAY
-        return (yield from run_queued(inner, locks))
+        return (yield from run_queued())
 
-    def buffered(inner: Session, load: Load) -> Steps[Reply]:
-        yield from load()
-        return (yield from run(inner))
+    def on_string(string: StringBuffer) -> Steps[Reply]:
+        if not (yield from string.load()):
+            raise NotOneString
+        return (yield from string.run(run()))
 
-    watched = [Name(*each) for each in watch.states]
-    if _is_on_one_key(session, watched, [*commands, *(list(each) for _, each in watch.reads)]):
-        with suppress(NeedsLocks):  # The attempt has had no effect, and locks follow.
-            return (yield from run_atomically(session, watched[0].key, buffered))
-    return (yield from run_locked(session, watched + written, partial(run, session)))
+    if (key := _only_string(session, watch, commands)) is not None:
+        with suppress(NotOneString):
+            return (yield from run_on_string(session, key, on_string))
+    if watch is not None:
+        require_several_keys_allowed(session)
+    return (yield from run())
 
 
 def records_are_unchanged(session: Session, watch: Watch) -> Steps[bool]:
     """Return whether each watched key has the state that it had at WATCH."""
-    states = yield from _states(session, [Name(*each) for each in watch.states], watch.states)
+    states = yield from _states(session, [Name(*each) for each in watch.states])
     return states == list(watch.states.values())
 
 
@@ -107,24 +105,32 @@ def reads_are_unchanged(session: Session, watch: Watch) -> Steps[bool]:
     return True
 
 
-def _is_on_one_key(session: Session, watched: list[Name], commands: list[list[bytes]]) -> bool:
-    if len(watched) != 1 or watched[0].keyspace != session.keyspace:
-        return False
-    found = ((find_command(each), each) for each in commands)
-    return all(fits(watched[0].key, command, command.keys.of(each)) for command, each in found)
+def _only_string(
+    session: Session, watch: Watch | None, commands: Sequence[list[bytes]]
+) -> bytes | None:
+    """Return the key of a transaction that is conditional, and may be on one string key."""
+    names, is_conditional = {*(watch.states if watch else ())}, watch is not None
+    for arguments in (*commands, *([*each] for _, each in (watch.reads if watch else ()))):
+        command = find_command(arguments)
+        keys = command.keys.of(arguments)
+        names.update((session.keyspace, key) for key in keys)
+        if len(names) > 1 or not fits(keys[0] if keys else None, command, keys):
+            return None
+        order = command.order(arguments) if callable(command.order) else command.order
+        is_conditional |= bool(keys) and order is Order.ALONE
+    keyspace, key = min(names, default=("", b""))
+    return key if is_conditional and keyspace == session.keyspace and is_usable(key) else None
 
 
 def _in(session: Session, keyspace: str) -> Session:
     return session if keyspace == session.keyspace else replace(session, keyspace=keyspace)
 
 
-def _states(
-    session: Session, names: list[Name], earlier: Mapping[tuple[str, bytes], KeyState]
-) -> Steps[list[KeyState]]:
+def _states(session: Session, names: list[Name]) -> Steps[list[KeyState]]:
     states: list[KeyState] = []
     for start in range(0, len(names), PROBES_AT_ONCE):
         some = names[start : start + PROBES_AT_ONCE]
         states += yield from together(
-            [state_of(_in(session, each.keyspace), each.key, earlier.get(each)) for each in some]
+            [state_of(_in(session, each.keyspace), each.key) for each in some]
         )
     return states

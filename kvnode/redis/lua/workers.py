@@ -19,6 +19,7 @@ import socket
 import subprocess
 import sys
 from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum
 from importlib.util import find_spec
@@ -106,8 +107,8 @@ class Worker:
         self.has_slot = False
         """Whether its script counts towards `script_workers`."""
         self.began_at = 0.0
-        self.has_written = False
-        """Whether the script has begun a write that stopping it would not undo."""
+        self.has_stored: Callable[[], bool] = bool
+        """Returns whether the script has begun a write that stopping it would not undo."""
 
     @property
     def is_alive(self) -> bool:
@@ -148,10 +149,6 @@ class Worker:
         kind = Kind(bytes(data[:1]))
         self.is_ready = kind in (Kind.RESULT, Kind.ERROR, Kind.SYNTAX_ERROR)
         return Message(kind, bytes(memoryview(data)[_HEAD_BYTES:]))
-
-    def note_write(self) -> None:
-        """Set `has_written`."""
-        self.has_written = True
 
     def stop(self, why: str) -> None:
         """Kill the process. The exchange in flight, or the next one, raises `Stopped`."""
@@ -234,7 +231,7 @@ class Workers:
                 text = f"cannot start a process for the script: {error}"
                 raise CommandError(text, "TRYAGAIN") from None
             raise
-        worker.user, worker.began_at, worker.has_written = user, monotonic(), False
+        worker.user, worker.began_at = user, monotonic()
         worker.has_slot = True
         worker.cancel_timer()
         loop = asyncio.get_running_loop()
@@ -245,6 +242,7 @@ class Workers:
     def give_back(self, worker: Worker) -> None:
         """Keep a worker for the next script, unless its script was slow or has not ended."""
         self.busy.remove(worker)
+        worker.has_stored = bool
         if worker.is_ready and worker.is_alive and not worker.is_demoted:
             worker.cancel_timer()
             worker.timer = asyncio.get_running_loop().call_later(IDLE_S, self._retire, worker)

@@ -27,6 +27,7 @@ from kvnode.runtime.clients.requests import (
     Request,
     Response,
     ScanResult,
+    Write,
 )
 
 _SMALL_VALUE_BYTES = 4 << 10
@@ -236,6 +237,8 @@ class Driver:
         """Start a request again if a flush has ended its generation. Return whether it did."""
         request = batch.requests[position]
         if failure.code is not ErrorCode.UNKNOWN_KEYSPACE or failure.outcome is Outcome.UNCERTAIN:
+            return False
+        if type(request) is Write and request.commit:  # Its command starts again as a whole.
             return False
         keyspace = self._executor.validator.topology.keyspace(request.keyspace)
         if keyspace is None or not keyspace.flushed or batch.repeats >= _REPEATS_MAX:

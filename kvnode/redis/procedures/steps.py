@@ -10,6 +10,7 @@ batch of the executor, without a task for each.
 | `AsNode(requests)`, to run with all permissions | a list of their responses |
 | `Traced(requests, trace)`, a list that belongs to a trace | a list of their responses |
 | `LatchWait(hold, timeout_ms)` | None, once the hold is granted or the time is up |
+| `Unbuffered(steps)`, to run beneath its write buffer | their result, or their exception |
 | a future, to wait without the cost of a task | its result |
 | a coroutine, for work other than reads and writes | its result, or its exception |
 """
@@ -56,9 +57,16 @@ class LatchWait:
     timeout_ms: int
 
 
+class Unbuffered(NamedTuple):
+    """Steps that use the store directly. kvnode.redis.values.buffer performs them."""
+
+    steps: Steps[Any]
+
+
 Step: TypeAlias = (
-    list[Request] | AsNode | Traced | LatchWait | asyncio.Future[Any] | Coroutine[Any, Any, Any]
-)
+    list[Request] | AsNode | Traced | Unbuffered | LatchWait
+    | asyncio.Future[Any] | Coroutine[Any, Any, Any]
+)  # fmt: skip
 Steps: TypeAlias = Generator[Step, Any, T]
 
 _ERROR_CODES = {

@@ -6,8 +6,9 @@ Invariants:
   closes. Only malformed input, a limit on memory, or the state of the node or the user does.
 - A client that does not read its replies gets no further commands run. Its input is still read, up
   to `client_bytes`, because many clients write a whole pipeline before they read any reply.
-- A command that has begun runs to its end, even if its client disconnects. A blocked command
-  ends without a reply as soon as its client stops sending, or its connection is to be closed.
+- A command that has begun runs to its end even if its client disconnects, unless it is a long
+  script. A blocked command ends without a reply as soon as its client stops sending, or its
+  connection is to be closed.
 - After a pause of the process, no command of a client that has stopped sending starts a write,
   because the client may have repeated it elsewhere and made further changes. The command gets an
   error, in case the client has closed only its sending half.
@@ -209,6 +210,11 @@ class RedisConnection(asyncio.Protocol):
         self._on_closed(self)
 
     # ---- called by commands and by the node ----------------------------------------------
+
+    @property
+    def has_gone(self) -> bool:
+        """Whether the client has stopped sending, or has disconnected."""
+        return self.has_eof or self._is_finished
 
     @property
     def input_bytes(self) -> int:

@@ -107,7 +107,7 @@ class RunningRequest(NoConnection):
         self.response = kv_pb2.CommandsResponse(id=wire_id)
         self.reserved_bytes = 0
         """The memory that `reserve` has granted for the replies."""
-        self.is_abandoned = False
+        self.has_gone = False
         """Whether the caller has cancelled the request, or has disconnected."""
         self.deadline = math.inf
         """The time of the event loop after which no command begins."""
@@ -130,7 +130,7 @@ class RunningRequest(NoConnection):
 
     def abandon(self) -> None:
         """End the request as soon as possible, because nobody waits for its replies."""
-        self.is_abandoned = True
+        self.has_gone = True
         if (attempt := self.session.terms.attempt) is not None:
             attempt.allowance = Allowance(attempt.allowance.until)
         if self._was_paused:
@@ -140,7 +140,7 @@ class RunningRequest(NoConnection):
     def on_resumed(self, now: float) -> None:
         """Write nothing more if the caller has given up during a pause, or turns out to have."""
         self._was_paused = True
-        if self.is_abandoned or now >= self.deadline:
+        if self.has_gone or now >= self.deadline:
             self._end_writes()
 
     def _end_writes(self) -> None:
@@ -152,7 +152,7 @@ class RunningRequest(NoConnection):
 
         `pop_in_doubt` then applies. The response to an abandoned request has no items.
         """
-        if not self.is_abandoned:
+        if not self.has_gone:
             self.session.follow_ups.clear()
 
     def send_away(self, why: str) -> None:
@@ -192,9 +192,10 @@ class RunningRequest(NoConnection):
             for call, reply in zip(wave.calls, results, strict=True):
                 self._add(call, self._unless_incomplete(call, reply))
             if self._has_lost_reply:
-                self._give_back(after=earlier)
+                self._has_lost_reply = False  # An error has replaced the reply of a pop.
+                session.abandon_follow_ups(earlier)
         # The caller of a cancelled pop of a member needs the reply, to give the member back.
-        if self.is_abandoned and (session.terms.identified is None or session.follow_ups):
+        if self.has_gone and (session.terms.identified is None or session.follow_ups):
             self._refuse(kv_pb2.UNCERTAIN, kv_pb2.UNCERTAIN_OUTCOME, "the request was cancelled")
             return
         while len(replies) < len(commands):
@@ -220,14 +221,6 @@ class RunningRequest(NoConnection):
     ) -> None:
         failure = kv_pb2.Failure(code=code, outcome=outcome, message=text)
         self.response = kv_pb2.CommandsResponse(id=self.response.id, failure=failure)
-
-    def _give_back(self, *, after: int) -> None:
-        """Undo the pops of the latest wave, whose reply has been replaced by an error."""
-        follow_ups, self._has_lost_reply = self.session.follow_ups, False
-        delivered = follow_ups[:after]
-        del follow_ups[:after]
-        self.session.on_replied(is_lost=True)
-        follow_ups += delivered
 
     def _not_run(self) -> CommandError:
         if self._why_sent_away:

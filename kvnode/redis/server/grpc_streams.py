@@ -313,7 +313,7 @@ class _CommandStream(CallStream[_Response]):
             self._reply_bytes -= response.reserved_bytes
             if delivery is Delivery.UNCERTAIN:
                 response.leave_in_doubt()
-            is_lost = response.is_abandoned or delivery is not Delivery.SENT
+            is_lost = response.has_gone or delivery is not Delivery.SENT
             if is_lost or not response.session.follow_ups:
                 self._settle(response, is_lost)
             else:

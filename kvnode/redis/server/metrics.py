@@ -80,11 +80,6 @@ class RedisMetrics(Collector):
                 host.node.latches.without_majority,
             ),
             (
-                "latches_skipped",
-                "Uses of an undeclared key for which a script gave up waiting for the latch.",
-                host.totals.skipped_latches,
-            ),
-            (
                 "messages_published",
                 "Messages that clients published on this node.",
                 relay.published,

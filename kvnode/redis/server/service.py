@@ -117,6 +117,8 @@ class RedisService:
             keyspaces=keyspaces,
             wall_ms=wall_ms,
             clock=executor.clock,
+            validated=executor.validated,
+            check_pause=check_pause,
             why_closed=self._why_closed,
             spawn=self._spawn,
             on_bug=self._on_bug,

@@ -95,6 +95,13 @@ class KnownClaim(NamedTuple):
     """When the claim counts as in doubt."""
 
 
+class Loan(NamedTuple):
+    """A copy of a list's memory that a command has taken."""
+
+    number: bytes
+    ended: asyncio.Event
+
+
 @dataclass(slots=True, eq=False)
 class Taker:
     """A pop that waits for a scan to find its items."""
@@ -153,6 +160,17 @@ class ListMemory:
     pass_took_ms: int = 0
     pass_pages: int = 0
     """The number of pages that the latest pass has requested."""
+
+    loan: Loan | None = None
+    """Set while a command of any node works with a copy (kvnode.redis.typed.lists.loans)."""
+    changes: Counter[bytes] | None = None
+    """Set in such a copy. For each name, it has the change of the length."""
+
+    def end_loan(self) -> None:
+        """Let a pass go on."""
+        if self.loan is not None:
+            self.loan.ended.set()
+            self.loan = None
 
     def invalidate(self) -> None:
         """Have commands wait for a new pass. The stretches stay, because a pass only adds some."""
@@ -239,8 +257,14 @@ class ListMemory:
         self.claims_due_ms = min([each.due_ms for each in self.claims.values()], default=_NEVER_MS)
         return due
 
+    def note_change(self, name: bytes, change: int) -> None:
+        """Note that the borrower of the memory has added an item or removed one."""
+        self._note(name, change > 0, change)
+
     def _note(self, name: bytes, is_item: bool, change: int) -> None:
         self.length = max(0, self.length + change)
+        if self.changes is not None:
+            self.changes[name] += change
         for watch in self.watches:
             if name <= watch.counted_to:
                 watch.count += change

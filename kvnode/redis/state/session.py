@@ -6,15 +6,16 @@ import secrets
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from itertools import takewhile
+from itertools import count, takewhile
 from random import Random
 from time import monotonic
-from typing import Generic, NamedTuple, Protocol
+from typing import Any, Generic, NamedTuple, Protocol
 
 from kvnode.core.base.leaf_match import LeafMatch
 from kvnode.core.base.moment import PRESENT, Moment
+from kvnode.core.messages.events import ClientWrite
 from kvnode.core.node import Node
-from kvnode.core.requests.latches.requester import Hold
+from kvnode.core.requests.latches.requester import Hold, Protection
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.rights import User
@@ -45,8 +46,14 @@ from kvnode.redis.state.terms import NO_TERMS, Attempt, Terms
 from kvnode.redis.state.waiters import Waiter, Waiters
 from kvnode.redis.state.watch import Watch
 from kvnode.runtime.access.gate import Gate
-from kvnode.runtime.clients.requests import Caller
-from kvnode.runtime.peers.publications import Publication
+from kvnode.runtime.clients.requests import Caller, Write
+from kvnode.runtime.clock import now_us
+from kvnode.runtime.watchdog import CheckPause, never_paused
+from kvproto.policy.counter_writers import CounterWriters
+
+_COUNTERS_MAX = 65_536
+_GRACE_US = 100_000
+"""How long a latch outlasts its stream. The replica keeps it for longer (kvnode.runtime.peers)."""
 
 
 @dataclass(slots=True)
@@ -58,7 +65,6 @@ class Totals:
     commands: int = 0
     summary_hits: int = 0
     summary_misses: int = 0
-    skipped_latches: int = 0
     reading_commands: list[int] = field(default_factory=lambda: [0, 0])
     """The commands that have needed a quorum read, and those that have read only this node."""
 
@@ -102,6 +108,9 @@ class Host:
     wall_ms: Callable[[], int]
     clock: HybridClock
     """Issues the timestamps of members."""
+    validated: Callable[[Write], ClientWrite]
+    """As `Executor.validated`."""
+    check_pause: CheckPause = never_paused
     why_closed: Callable[[], str]
     """Returns why the node rejects all requests, or "" if it accepts them."""
     spawn: Callable[[Steps[None]], None]
@@ -118,6 +127,11 @@ class Host:
     """The processes in which scripts run."""
     lists: ListMemories = field(default_factory=ListMemories)
     """What this node remembers about the lists whose home it is."""
+    counter_writers: CounterWriters[None] = field(
+        default_factory=lambda: CounterWriters(most=_COUNTERS_MAX)
+    )
+    """This node's totals of the counters that buffered commands have incremented."""
+    commit_numbers: Iterator[int] = field(default_factory=lambda: count(1 + secrets.randbits(62)))
     shared_calls: SharedCalls = field(default_factory=SharedCalls)
     """The calls that concurrent commands can join."""
     index_checks: dict[tuple[str, bytes], int] = field(default_factory=dict)
@@ -174,6 +188,10 @@ class Client(Output, Protocol):
     """When the connection last received input or ran a command, by the monotonic clock."""
 
     @property
+    def has_gone(self) -> bool:
+        """Whether the client has stopped sending, has disconnected or has cancelled its request."""
+
+    @property
     def input_bytes(self) -> int:
         """The memory held by input that has not become a command yet."""
 
@@ -190,7 +208,7 @@ class Client(Output, Protocol):
 class NoConnection:
     """The `Client` of a session that has no connection, such as that of a background job."""
 
-    is_closing = has_eof = reports_replies = fails_over = False
+    is_closing = has_eof = has_gone = reports_replies = fails_over = False
     address = local_address = ""
     opened_at = active_at = 0.0
     input_bytes = unsent_bytes = 0
@@ -245,6 +263,27 @@ class HeldLatches:
     """Whether the wave has only one command."""
     matches: dict[tuple[str, int], LeafMatch] = field(default_factory=dict)
     """By keyspace and prefix, the keys that may be read here (kvnode.redis.values.matches)."""
+    needs_majority: bool = False
+    """Whether the latches must be at a majority of all replicas, whatever the keyspace says."""
+    began_us: int = 0
+    """When the wave began, by the monotonic clock."""
+    silence_us: int = 0
+    """A suspected replica keeps its latches for at least this long."""
+    lasts_until_us: dict[Hold, int] = field(default_factory=dict)
+    """For each hold that is or was at risk, the time from which others may have its latches."""
+
+    def on_protection(self, hold: Hold) -> None:
+        """Note how long a hold lasts. One that was repaired in time has never been lost."""
+        now, protection = now_us(), hold.protection
+        until_us = self.lasts_until_us.get(hold)
+        if hold.lacks_majority or (until_us is not None and until_us <= now):
+            return
+        if protection is Protection.INTACT:
+            self.lasts_until_us.pop(hold, None)
+            return
+        left_us = {Protection.DOUBTFUL: self.silence_us, Protection.BROKEN: _GRACE_US}
+        end_us = now + left_us.get(protection, 0)
+        self.lasts_until_us[hold] = min(end_us, until_us or end_us)
 
 
 @dataclass(slots=True)
@@ -260,6 +299,8 @@ class Whole:
     """Whether the latest decision has found no space for it."""
     claimed: int = 0
     """Its part of `DiskClaims.running`."""
+    buffer: Any = None
+    """Its `WriteBuffer` (kvnode.redis.values.buffer), if it may write."""
     expiries: dict[tuple[str, bytes], int] = field(default_factory=dict)
     """By keyspace and key, the earliest expiry that a typed key has had ahead of it."""
     changed: set[tuple[str, bytes]] = field(default_factory=set)
@@ -300,8 +341,6 @@ class Session:
     """At a key's home, returns whether the calling node has stopped waiting for the procedure."""
     transaction: Transaction | None = None
     watch: Watch | None = None
-    locks: object = None
-    """The `Locks` of the watched transaction that is running, if it has any."""
     latches: HeldLatches = field(default_factory=HeldLatches)
     """Copies of the session, such as a script's, share this object."""
     whole: Whole | None = None
@@ -318,8 +357,6 @@ class Session:
     """The blocking command that is running, if any."""
     blocked_ns: int = 0
     """The total time for which commands have been blocked, which is not part of their latency."""
-    uncommitted_events: list[Publication] | None = None
-    """During a buffered run, the keyspace notifications that wait for its commit."""
     follow_ups: list[FollowUp] = field(default_factory=list)
     """The work that begins once the running commands have been answered."""
 
@@ -345,6 +382,12 @@ class Session:
     def on_replied(self, *, is_lost: bool) -> None:
         """Start the work that `after_reply` has put off."""
         self._start_follow_ups(len(self.follow_ups), is_lost=is_lost)
+
+    def abandon_follow_ups(self, first: int) -> None:
+        """Treat the replies of the commands that have added the later follow-ups as lost."""
+        earlier, self.follow_ups[:first] = self.follow_ups[:first], []
+        self.on_replied(is_lost=True)
+        self.follow_ups += earlier
 
     def start_overdue_follow_ups(self) -> None:
         """Count the early pops of a long script or transaction as delivered.

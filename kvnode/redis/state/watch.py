@@ -36,8 +36,6 @@ class KeyState(NamedTuple):
     """Stands for the key's type and expiry, and for a string's value and version."""
     members: int = 0
     """Stands for the members of a typed key."""
-    is_partial: bool = False
-    """Whether `members` covers only the first and the last ones."""
 
 
 class Watch:

@@ -23,8 +23,9 @@ from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.arguments import real
 from kvnode.redis.protocol.parser import ARGUMENT_COST
 from kvnode.redis.protocol.replies import CommandError, WrongType
-from kvnode.redis.state.session import Session
+from kvnode.redis.state.session import Host, Session
 from kvnode.redis.state.waiters import Waiter, topic_of
+from kvnode.redis.values.buffer import buffer_of, store_now
 from kvnode.redis.values.latching import suspend_latches, take_latches
 
 T = TypeVar("T")
@@ -100,6 +101,7 @@ def block(
                 if session.client.fails_over or failure.code not in _TRANSIENT:
                     raise
                 error = failure
+            yield from store_now(session)
             session.client.hold(sum(map(len, keys)) + ARGUMENT_COST * len(keys))
             waiter.is_blocked, suspended = True, suspend_latches(session) or suspended
             if not (yield from wait.until_next_attempt(waiter, error)):
@@ -112,7 +114,16 @@ def block(
 
 def announce(session: Session, key: bytes) -> None:
     """Wake the commands on all nodes that wait for a key, because it has got a member."""
-    session.host.waiters.announce(session.host, topic_of(session.keyspace, key))
+    topic = topic_of(session.keyspace, key)
+    if (buffer := buffer_of(session)) is None:
+        session.host.waiters.announce(session.host, topic)
+    else:
+        buffer.after_commit.append(_announce(session.host, topic))
+
+
+def _announce(host: Host, topic: bytes) -> Steps[None]:
+    host.waiters.announce(host, topic)
+    yield from ()
 
 
 def has_left(session: Session) -> bool:

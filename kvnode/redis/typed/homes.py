@@ -32,6 +32,7 @@ from kvnode.redis.protocol.replies import CommandError, Reply, WrongType
 from kvnode.redis.state.session import Host, Session, node_session
 from kvnode.redis.state.terms import NO_TERMS, Allowance, Attempt, Terms
 from kvnode.redis.values.attempts import under_terms
+from kvnode.redis.values.buffer import buffer_of, store_now, unbuffered
 from kvnode.redis.values.matches import matched_leaf, with_callers_match
 from kvnode.redis.values.wholes import as_whole
 from kvnode.runtime.peers.calls import CALL_BYTES_MAX, OVERDUE, IsAbandoned, Respond
@@ -121,9 +122,22 @@ def call_home(
 ) -> Steps[Reply]:
     """Run a procedure at a key's home. The caller has checked its user's rights.
 
+    The home cannot see the caller's buffer, so that is stored first if it matters.
+
     Raises:
         CommandError: The procedure raised it, or no home has answered.
     """
+    buffer = buffer_of(session)
+    if buffer is not None and not PROCEDURES[procedure.__name__].reads:
+        return (yield from unbuffered(session, _call_home(session, key, procedure, arguments)))
+    if buffer is not None and buffer.has_changed(session.keyspace, key):
+        yield from store_now(session)
+    return (yield from _call_home(session, key, procedure, arguments))
+
+
+def _call_home(
+    session: Session, key: bytes, procedure: Procedure, arguments: list[bytes]
+) -> Steps[Reply]:
     host = session.host
     homes = _healthy_first(host, replicas_of(host.node.topology, session.keyspace, key))
     generation = _generation(host, session.keyspace)

@@ -6,7 +6,7 @@ the key's type, and each type defines the rest.
 Invariants:
 - A command sees only the members above the watermark, judged by the time of its moment.
 - A member's timestamp exceeds the watermark, and that of the version which the command has read.
-- A key's header, with any TTL that the request sets, is acknowledged before a member is written.
+- A key's header, with any TTL that the request sets, is stored with its members or earlier.
 - The timestamp is taken before the header is read. A member that races with a delete or an expiry
   therefore tends to be removed with the key, and not to be left without a header.
 - An expiry does not remove the members of a command that has renewed it.
@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from kvnode.core.constants import KEY_BYTES_MAX, PAGE_KEYS, PAGE_KEYS_SMALL
@@ -31,6 +32,7 @@ from kvnode.core.writes.put import Delete, Put
 from kvnode.redis.procedures.steps import (
     REQUESTS_PER_STEP,
     Steps,
+    Unbuffered,
     as_node,
     error_of,
     execute,
@@ -48,8 +50,8 @@ from kvnode.redis.values.attempts import (
     last_change,
     overwrite_during,
     own_write,
-    repeat_id,
 )
+from kvnode.redis.values.buffer import buffer_of
 from kvnode.redis.values.headers import (
     has_members,
     header_in,
@@ -76,7 +78,6 @@ from kvnode.runtime.clients.requests import (
     ScanRequest,
     ScanResult,
     Write,
-    WriteResult,
 )
 from kvproto.formats.expiry import NEVER, stored_expiry
 
@@ -88,6 +89,8 @@ MEMBERS_PER_STEP = REQUESTS_PER_STEP // 2
 """A command that names more members than this opens its key again for each such group."""
 REPLY_MEMBERS_MAX = 100_000
 """The most members in one reply."""
+_NEAR_EXPIRY_MS = 500
+"""A command that renews a key which expires this soon stores the header before its members."""
 ID_BYTES = 16
 """The length of the hash that stands for a member in its name."""
 
@@ -136,26 +139,6 @@ def in_order_of_writing(members: list[Member]) -> list[Member]:
     """Sort a short reply by timestamp, which resembles the order of a small key in Redis."""
     is_short = len(members) <= MEMBERS_PER_STEP
     return sorted(members, key=lambda member: member.timestamp) if is_short else members
-
-
-def reset_missed_counters(writes: Sequence[Write], results: Sequence[WriteResult]) -> Steps[None]:
-    """Repeat the writes of fields whose coordinators did not know that the fields were counters.
-
-    Such a write resets no increments, so they would be added to its value. Its result has its own
-    timestamp as `newer`, and its coordinator now has the counter.
-
-    Raises:
-        CommandError: A repeat failed, which is UNCERTAIN.
-    """
-    repeats = [
-        write._replace(timestamp=result.newer + 1, write_id=repeat_id(write.write_id))
-        for write, result in zip(writes, results, strict=True)
-        if result.newer == write.timestamp
-    ]
-    try:
-        yield from write_all(repeats)
-    except CommandError as error:
-        raise CommandError(f"a field may keep its earlier count: {error}", "UNCERTAIN") from None
 
 
 class TypedKey:
@@ -364,8 +347,21 @@ class TypedKey:
             return
         old_ms = self.header.expiry
         yield from self._write_header(header)
-        if 0 < old_ms <= self.session.host.wall_ms():
+        buffer, wall_ms = buffer_of(self.session), self.session.host.wall_ms
+        if old_ms and buffer is not None and not buffer.is_exclusive:
+            if old_ms > wall_ms() + _NEAR_EXPIRY_MS:
+                buffer.after_commit.append(self._require_in_time(old_ms))
+                return
+            yield Unbuffered(buffer.store_header())
+        if 0 < old_ms <= wall_ms():
             yield from self._outlast_expiry(old_ms)
+
+    def _require_in_time(self, expires_ms: int) -> Steps[None]:
+        """Raise CommandError if a renewal was so slow that the key's old expiry has removed it."""
+        if expires_ms <= self.session.host.wall_ms():
+            (own,) = yield from self.run([header_read(self.session, self.key)])
+            if header_in(own).cleared >= expires_ms << LOGICAL_BITS:
+                raise CommandError("the key expired while the write was being stored", "UNCERTAIN")
 
     def _outlast_expiry(self, expires_ms: int) -> Steps[None]:
         """Protect the command's writes from an expiry that has passed while it was being renewed.
@@ -432,9 +428,7 @@ class TypedKey:
         self.stamp += len(changes)
         host.clock.observe(Timestamp(self.stamp), host.wall_ms())
         writes = [self.writing(*change, stamp + at) for at, change in enumerate(changes.items())]
-        results = yield from write_all(writes)
-        if self.key_type is KeyType.HASH:
-            yield from reset_missed_counters(writes, results)
+        yield from write_all(writes)
 
     def rewrite(self, name: bytes, plan: Plan, on_won: OnWon | None = None) -> Steps[bool]:
         """Change one member by a conditional write, as kvnode.redis.values.rewrites does.
@@ -485,12 +479,21 @@ class TypedKey:
             return
         for each in self.session.terms.attempts:  # Its client may give the member back.
             each.expires_ms = self.header.expiry
+        buffer = buffer_of(self.session)
+        if (yield from self._retire_if_empty()) or buffer is None or buffer.is_exclusive:
+            return
+        # Commands that share the latch may be removing the other members.
+        buffer.after_commit.append(self._retire_if_empty())
+
+    def _retire_if_empty(self) -> Steps[bool]:
         probe = has_members(self.session, self.key, self.key_type, self.watermark)
-        try:
+        with suppress(
+            CommandError
+        ):  # The removal stands, and the cleanup job checks the key later.
             if not (yield from as_node(probe)):
                 yield from retire(self.session, self.key, self.header, self.now_ms)
-        except CommandError:
-            return  # The removal has succeeded, and the cleanup job checks the key later.
+                return True
+        return False
 
     def require_storable(self, name: bytes, value: bytes, *, added_bytes: int = 0) -> None:
         """Raise CommandError if a member is too large. Call this before a command's first write.

@@ -1,8 +1,9 @@
-"""Writes that take several steps: those of many members, and those that replace a whole key.
+"""Writes of many members, and writes that replace a whole key.
 
 Invariants:
+
 - A command is checked against the limits before its first write.
-- Once a command may have changed something, any failure is reported as UNCERTAIN.
+- Once a command may have stored something, any failure is reported as UNCERTAIN.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.keys import MEMBERS_PER_STEP, Attempts, TypedKey
 from kvnode.redis.typed.shared_writes import write_shared
+from kvnode.redis.values.buffer import buffer_of
 from kvnode.runtime.clients.requests import Write
 
 T = TypeVar("T")
@@ -31,15 +33,19 @@ STORE_DIFFERENCES: Final = f"The result can have at most {STORED_MEMBERS_MAX:,} 
 
 
 @contextmanager
-def after_write(done: str) -> Iterator[None]:
-    """Turn a CommandError into UNCERTAIN. `done` says what the command has changed already."""
+def after_write(session: Session, done: str) -> Iterator[None]:
+    """Turn a CommandError into UNCERTAIN, unless the writes that `done` names are only buffered."""
     try:
         yield
     except CommandError as error:
+        if (buffer := buffer_of(session)) is not None and not buffer.has_stored:
+            raise
         raise CommandError(f"{done}: {error}", "UNCERTAIN") from None
 
 
-def in_groups(members: Sequence[T], write: Callable[[Sequence[T]], Steps[R]]) -> Steps[list[R]]:
+def in_groups(
+    session: Session, members: Sequence[T], write: Callable[[Sequence[T]], Steps[R]]
+) -> Steps[list[R]]:
     """Call `write` for as many members at a time as one step takes, and return its results.
 
     `write` must open the key again for each group, so that its timestamp is recent.
@@ -49,7 +55,7 @@ def in_groups(members: Sequence[T], write: Callable[[Sequence[T]], Steps[R]]) ->
     """
     results = [(yield from write(members[:MEMBERS_PER_STEP]))]
     for start in range(MEMBERS_PER_STEP, len(members), MEMBERS_PER_STEP):
-        with after_write(f"only the first {start:,} members are confirmed"):
+        with after_write(session, "only some of the members are confirmed"):
             results.append((yield from write(members[start : start + MEMBERS_PER_STEP])))
     return results
 
@@ -88,7 +94,9 @@ def _write_members(
         yield from key.write({each: changes[each] for each in group})
         return [*map(key.existed, group, found)]
 
-    present = [each for group in (yield from in_groups(list(changes), write)) for each in group]
+    present = [
+        each for group in (yield from in_groups(session, list(changes), write)) for each in group
+    ]
     # An earlier attempt may have removed the last member, and may retire the key at any time.
     may_be_empty = any(present) or session.terms.is_retry
     if may_be_empty and not any(value is not None for value in changes.values()):
@@ -117,6 +125,6 @@ def replace_key(
         raise CommandError(f"a stored result has at most {limit}: add the members in batches")
     yield from execute(Write(session.keyspace, name, Delete()))
     if count:
-        with after_write("the destination was deleted, but not all members are confirmed"):
+        with after_write(session, "the destination was deleted, but not all members are confirmed"):
             yield from fill
     return count

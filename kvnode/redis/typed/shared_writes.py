@@ -1,8 +1,7 @@
 """Runs the member writes that several connections make to one key as one write of many members.
 
 The first command waits for the event loop's next pass, and then writes the members of all that
-have joined it (kvnode.redis.state.shared_calls). They share the work on the header, and the cost of
-each step.
+have joined it (kvnode.redis.state.shared_calls). They share the work on the header, and the commit.
 
 Invariants:
 - The commands of one write hold their latches until it has ended.
@@ -24,6 +23,7 @@ from kvnode.redis.state.session import Session
 from kvnode.redis.state.shared_calls import ALONE, Alone, Share, next_pass
 from kvnode.redis.state.terms import Attempt
 from kvnode.redis.typed.keys import MEMBERS_PER_STEP, Attempts
+from kvnode.redis.values.buffer import store_now
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -75,6 +75,7 @@ def _write_together(
     try:
         with session.joined_by([attempt for _, attempt in parts]):
             results = iter((yield from write(changes, _attempts_of(parts))))
+            yield from store_now(session)
     except CommandError as error:
         # After ERR no member was written, and the error may concern only one of the commands.
         if error.code == "ERR" and len(parts) > 1:

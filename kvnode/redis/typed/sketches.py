@@ -27,7 +27,6 @@ from kvnode.redis.procedures.steps import Steps, execute, write_all
 from kvnode.redis.protocol.replies import WrongType
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.keys import TypedKey
-from kvnode.redis.typed.member_writes import after_write
 from kvnode.redis.values import hyperloglog
 from kvnode.redis.values.headers import header_write
 from kvnode.redis.values.stored import content, decode, generation_of, length_of, read_range
@@ -175,7 +174,5 @@ def _add_to_string(key: TypedKey, chunks: Chunks, *, converts: bool) -> Steps[bo
     header = key.header.create(key.key_type, key.stamp, key.now_ms, expires_ms)
     if not (expires_ms and session.terms.keep_ttl):
         header = key.with_ttl(header) or header
-    with after_write("the registers were stored, but the key may still hold the string"):
-        write = header_write(key.session, key.key, header)
-        yield from execute(write._replace(generation=generation))
+    yield from execute(header_write(session, key.key, header)._replace(generation=generation))
     return True

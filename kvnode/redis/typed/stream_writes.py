@@ -33,6 +33,7 @@ from kvnode.redis.typed.stream_entries import (
     id_of,
     id_text,
 )
+from kvnode.redis.values.buffer import in_one_commit
 
 SEQUENCES_PER_HOME = 1_000_000
 """The distance between the sequence numbers of different homes of a stream."""
@@ -78,9 +79,12 @@ def stream_add(session: Session, name: bytes, arguments: list[bytes]) -> Steps[R
         first = first_sequence(session, name)
         new_id = next_id(last_id, NewId(_number(ms), _number(sequence)), host.wall_ms(), first)
         marker = {} if stream.has_marker else {MARKER: Marker().encoded()}
-        yield from key.write(marker | {entry_name(new_id, host.node.number): value})
+        members = marker | {entry_name(new_id, host.node.number): value}
+        yield from in_one_commit(session, key.write(members))
         announce(session, name)
-        with after_write(f"entry {id_text(new_id).decode()} was added, but trimming failed"):
+        with after_write(
+            session, f"entry {id_text(new_id).decode()} was added, but trimming failed"
+        ):
             yield from _trim(stream, new_id, _trim_in(trim))
         return id_text(new_id)
 
@@ -194,7 +198,9 @@ def _trim(stream: Stream, last_id: int, trim: Trim) -> Steps[int]:
             break
     if removed:
         verified_ms = stream.marker.verified_ms if stream.head else key.now_ms
-        with after_write("the entries were removed, but the stream's marker is not confirmed"):
+        with after_write(
+            key.session, "the entries were removed, but the stream's marker is not confirmed"
+        ):
             yield from _write_marker(stream, last_id=last_id, head=head, verified_ms=verified_ms)
     return removed
 

@@ -14,14 +14,16 @@ from typing import Any, Final
 
 from kvnode.core.jobs.summaries.summary import Answer, PlaceOf, Question
 from kvnode.core.keys import encode_key
+from kvnode.core.messages.events import GetResult
 from kvnode.core.ring.quorums import Quorum, are_met, quorums
 from kvnode.core.typed_keys import MEMBER_MARK, KeyType
-from kvnode.redis.procedures.steps import Steps, sleep
+from kvnode.redis.procedures.steps import Steps, Unbuffered, sleep
 from kvnode.redis.protocol.replies import Reply
 from kvnode.redis.state.list_entries import claim_in
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.homes import call_replica, home_procedure, replicas_of
 from kvnode.redis.typed.keys import Span, TypedKey
+from kvnode.redis.values.buffer import buffer_of
 
 SCANNED_MEMBERS = 128
 """A command counts or skips fewer members than this without having summaries built."""
@@ -66,7 +68,35 @@ class Inquiry:
         return (yield from self.ask()) if self._pages.bit_count() == 1 else None
 
     def ask(self) -> Steps[Answer | None]:
-        """Return the answer on which a quorum agrees, or None. Missing summaries get built."""
+        """Return the answer on which a quorum agrees, or None. Missing summaries get built.
+
+        A count includes the members that wait in the command's buffer.
+        """
+        session, name = self._key.session, self._key.key
+        buffer = buffer_of(session)
+        if buffer is None or not buffer.has_changed(session.keyspace, name):
+            return (yield from self._ask_replicas())
+        if self._question.position is not None or buffer.has_replaced(session.keyspace, name):
+            return None
+        if (answer := (yield from self._ask_replicas())) is None:
+            return None
+        prefix = MEMBER_MARK + self._key.key_type.letter
+        drafts = yield Unbuffered(buffer.changed_members(session.keyspace, name, prefix))
+        change = sum(
+            self._counts(entry, draft.shown(self._key.now_ms)) - self._counts(entry, draft.stored)
+            for entry, draft in drafts.items()
+        )
+        return answer._replace(total=answer.total + change)
+
+    def _counts(self, entry: bytes, member: GetResult) -> bool:
+        """Return whether a member has a place within the question's range."""
+        key, (start, end, *_) = self._key, self._question
+        if member.value is None or member.timestamp <= key.watermark:
+            return False
+        place = PLACES[key.key_type](entry[len(MEMBER_MARK) :], member.value)
+        return place is not None and start <= place and not b"" < end <= place
+
+    def _ask_replicas(self) -> Steps[Answer | None]:
         session = self._key.session
         node, totals = session.host.node, session.host.totals
         topology = node.topology

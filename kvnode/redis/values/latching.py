@@ -6,6 +6,7 @@ ends. The commands inside a transaction or a script therefore find most of their
 Invariants:
 - No latch is held while the node waits for a client, or while a command is blocked.
 - A session that holds latches waits only briefly for further ones, because that can deadlock.
+- A command never goes on without a latch that it has requested.
 """
 
 from __future__ import annotations
@@ -14,37 +15,45 @@ from collections.abc import Iterable
 from typing import TypeVar
 
 from kvnode.core.base.leaf_match import PREFIX_SHIFT
-from kvnode.core.requests.latches.requester import Hold, Wanted
+from kvnode.core.requests.latches.requester import Hold, Protection, Wanted
 from kvnode.core.requests.latches.table import EXCLUSIVE, READING, Modes
 from kvnode.core.requests.scan.latched_reads import NESTED_WAIT_MS
-from kvnode.redis.procedures.steps import LatchWait, Steps
+from kvnode.core.ring.topology import Consistency
+from kvnode.redis.procedures.steps import LatchWait, Steps, sleep
 from kvnode.redis.protocol.replies import CommandError
-from kvnode.redis.state.session import Session
+from kvnode.redis.state.session import Host, Session
 from kvnode.redis.values.leases import lease_ms
+from kvnode.runtime.clock import now_us
+from kvnode.runtime.watchdog import BACKLOG_S
 from kvproto.formats.token import token
 
 T = TypeVar("T")
 
 LATE_WAIT_MS = 2_000
-"""How long a script that has written waits for an undeclared key, before it assumes a deadlock and
-goes on without the latch.
-"""
+"""How long a command that has stored writes waits for a further key, which can be a deadlock."""
+_RESTART_AFTER_MS = 50
+"""How long any other command waits for a further key, before it starts again."""
+_RECONNECT_S = 0.02
+_BROKEN, _LOST = Protection.BROKEN, Protection.LOST  # Access to enum members is slow.
+_NO_MAJORITY = "a script or a watched transaction needs a majority of the replicas of each key"
 
 
-class NeedsKeyAlone(CommandError):
-    """A command must start again with an exclusive latch. It has written no member."""
+class StartAgain(Exception):
+    """A command has stored nothing, and must run again after it has taken its latches again."""
 
-    def __init__(self) -> None:
-        super().__init__("the key was expiring, and nothing was changed", "TRYAGAIN")
+    def __init__(self, wider: Wanted | None = None) -> None:
+        super().__init__()
+        self.wider = wider or {}
+        """The latches that it needs in addition, or in another mode."""
 
 
 def require_key_alone(session: Session, key: bytes) -> None:
-    """Raise NeedsKeyAlone if a command shares its key's latch, and can take the latch again."""
+    """Raise StartAgain if a command shares its key's latch, and can take the latch again."""
     if session.may_block and session.latches.is_alone:
         name, keyspace = token(session.keyspace, key), session.keyspace
         modes = [hold.wanted.get(keyspace, {}).get(name) for hold in session.latches.holds]
         if any(mode not in (None, EXCLUSIVE) for mode in modes):
-            raise NeedsKeyAlone
+            raise StartAgain({keyspace: {name: EXCLUSIVE}})
 
 
 def take_latches(session: Session, wanted: Wanted, *, compares: bool = True) -> Steps[None]:
@@ -53,24 +62,46 @@ def take_latches(session: Session, wanted: Wanted, *, compares: bool = True) -> 
     `compares` says whether the command has a use for matches (kvnode.redis.values.matches).
 
     Raises:
-        CommandError: The session's first latches stayed busy for too long.
+        CommandError: The latches stayed busy for too long, or lack a majority that they need.
+        StartAgain: The session has other latches, so it must take all of them at once.
     """
     if session.latches.holds:
-        is_granted = yield from request_latches(session, wanted, LATE_WAIT_MS)
-        session.host.totals.skipped_latches += not is_granted
-    elif hold := _acquire(session, wanted, compares=compares):
+        yield from _take_further(session, wanted)
+        return
+    while hold := _acquire(session, wanted, compares=compares):
         if not hold.is_granted:
             yield LatchWait(hold, longest_wait_ms(session))
         if not hold.is_granted:
             release_latches(session)
             raise contended()
-        session.latches.matches.update(hold.matches)
-        session.begin_again()
+        # Peers close the links of a node that is paused, and accept new ones within a moment.
+        is_rejoining = hold.lacks_majority and session.host.check_pause() < BACKLOG_S
+        if not (is_rejoining or hold.protection is _LOST):
+            break
+        release_latches(session)
+        yield from sleep(_RECONNECT_S)
+    if hold is None:
+        return
+    if hold.lacks_majority and session.latches.needs_majority:
+        release_latches(session)
+        raise CommandError(_NO_MAJORITY, "NOREPLICAS")
+    session.latches.matches.update(hold.matches)
+    session.begin_again()
+
+
+def _take_further(session: Session, wanted: Wanted) -> Steps[None]:
+    buffer = session.whole and session.whole.buffer
+    may_restart = bool(buffer and buffer.may_restart)
+    wait_ms = _RESTART_AFTER_MS if may_restart else LATE_WAIT_MS
+    if not (yield from request_latches(session, wanted, wait_ms)):
+        raise StartAgain if may_restart else contended()
+    if session.latches.needs_majority and not has_majority(session):
+        raise CommandError(_NO_MAJORITY, "NOREPLICAS")
 
 
 def request_latches(session: Session, wanted: Wanted, timeout_ms: int) -> Steps[bool]:
     """Add latches to those of the session, and return whether they were granted in time."""
-    names, is_first = session.latches.names, not session.latches.holds
+    names = session.latches.names
     wanted = {
         keyspace: {name: mode for name, mode in modes.items() if name not in names}
         for keyspace, modes in wanted.items()
@@ -81,8 +112,8 @@ def request_latches(session: Session, wanted: Wanted, timeout_ms: int) -> Steps[
         yield LatchWait(hold, timeout_ms)
     if hold.is_granted:
         session.latches.matches.update(hold.matches)
-    if is_first:
-        session.begin_again()
+    else:  # The latches stay among those that a new start takes.
+        session.latches.names.difference_update(*wanted.values())
     return hold.is_granted
 
 
@@ -99,21 +130,61 @@ def _acquire(session: Session, wanted: Wanted, *, compares: bool) -> Hold | None
     """Begin to take latches for the session, unless there are none."""
     if not any(wanted.values()):
         return None
-    held = session.latches
-    hold = session.host.node.latches.acquire(
+    held, host = session.latches, session.host
+    is_strict = held.needs_majority or session.terms.is_named_pop
+    hold = host.node.latches.acquire(
         wanted,
         overtakes=bool(held.holds),
-        needs_isolation=session.terms.is_named_pop and not _is_isolated(session),
+        needs_isolation=is_strict and not all(isolates(host, each) for each in wanted),
+        is_global=held.needs_majority,
         compares=compares,
     )
+    hold.on_protection, held.silence_us = held.on_protection, 1_000 * host.limits.silence_ms
     held.holds.append(hold)
     held.names.update(*wanted.values())
     return hold
 
 
-def _is_isolated(session: Session) -> bool:
-    keyspace = session.host.node.replica.topology.keyspace(session.keyspace)
-    return keyspace is None or keyspace.isolate_commands
+def isolates(host: Host, name: str) -> bool:
+    """Return whether a keyspace's commands take their latches at a majority of all replicas."""
+    topology = host.node.replica.topology
+    if (keyspace := topology.keyspace(name)) is None:
+        return True
+    levels = [each.consistency for each in (keyspace.numbers, keyspace.other) if each]
+    is_regional = topology.is_multi_region and Consistency.LOCAL in levels
+    return keyspace.isolate_commands and not is_regional
+
+
+def has_majority(session: Session) -> bool:
+    """Return whether all of the session's latches were granted by the replicas that they need."""
+    return not any(hold.lacks_majority for hold in session.latches.holds)
+
+
+def has_lost_latch(session: Session) -> bool:
+    """Return whether another command may have got one of the session's latches by now."""
+    session.host.check_pause()
+    ends_us = session.latches.lasts_until_us
+    return bool(ends_us) and min(ends_us.values()) <= now_us()
+
+
+def is_losing_latch(session: Session) -> bool:
+    """Return whether a latch is lost, or may be before a write that begins now has ended."""
+    return has_lost_latch(session) or any(
+        hold.protection is _BROKEN for hold in session.latches.holds
+    )
+
+
+def take_latches_again(session: Session, wider: Wanted) -> Steps[None]:
+    """Release all latches, and take them at once together with others, which cannot deadlock.
+
+    Raises:
+        CommandError: As in `take_latches`.
+    """
+    wanted = suspend_latches(session)
+    for keyspace, modes in wider.items():
+        wanted.setdefault(keyspace, {}).update(modes)
+    yield from take_latches(session, wanted)
+    session.begin_again()
 
 
 def release_latches(session: Session) -> None:
@@ -122,6 +193,7 @@ def release_latches(session: Session) -> None:
     while held.holds:
         session.host.node.latches.release(held.holds.pop())
     held.names.clear()
+    held.lasts_until_us.clear()
     held.matches.clear()
 
 

@@ -20,8 +20,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from kvnode.core.constants import WRITE_ID_BYTES
-from kvnode.core.messages.events import Failure
-from kvnode.core.ring.quorums import Quorum, are_met, majority, write_quorums
+from kvnode.core.ring.quorums import majority
 from kvnode.core.ring.topology import Consistency, Keyspace
 from kvnode.core.typed_keys import type_in
 from kvnode.core.versions.hlc import Timestamp
@@ -33,16 +32,17 @@ from kvnode.redis.state.session import Session
 from kvnode.redis.state.terms import Attempt
 from kvnode.redis.values import leases
 from kvnode.redis.values.attempts import counter_in, is_counter
+from kvnode.redis.values.buffer import unbuffered
+from kvnode.redis.values.commits import commit
 from kvnode.redis.values.headers import retire_if_empty
 from kvnode.redis.values.latching import contended, longest_wait_ms, without_latches
 from kvnode.redis.values.stored import Update, generation_of
-from kvnode.runtime.clients.requests import ConditionalCall, Decision, Read, Write, WriteResult
+from kvnode.runtime.clients.requests import ConditionalCall, Decision, Read, Write
 from kvnode.runtime.clock import now_us
 from kvproto.formats.amounts import amount_in, value_text
 from kvproto.formats.conditional import Action, Condition, ConditionalRequest, Verdict
 from kvproto.formats.expiry import NEVER, requested_expiry, stored_expiry
 from kvproto.formats.reasons import Reason
-from kvproto.formats.token import partition_of, token
 from kvproto.policy.backoff import backoff
 
 _BACKOFF_S = 0.002, 0.1
@@ -332,37 +332,16 @@ def _write(
     session: Session, target: Target, seen: Decision, update: Update, timestamp: int
 ) -> Steps[None]:
     """Store an update with a plain write, on a majority of all the key's replicas."""
-    topology = session.host.node.topology
-    if (keyspace := topology.keyspace(session.keyspace)) is None:
+    if (keyspace := session.host.node.topology.keyspace(session.keyspace)) is None:
         raise CommandError(f"keyspace {session.keyspace!r} does not exist")
     if update.keeps_ttl and seen.value is not None:
         update = update._replace(expires_ms=requested_expiry(seen.expires_ms))
     key, collection = target.address
     write = update.as_write(keyspace.name, key)._replace(
-        collection=collection,
-        w=max(keyspace.w, majority(keyspace.n)),
-        consistency=Consistency.GLOBAL,
+        collection=collection, write_id=os.urandom(WRITE_ID_BYTES), timestamp=timestamp
     )
-    seen = seen._replace(value=target.value_in(seen))
-    write = write._replace(write_id=os.urandom(WRITE_ID_BYTES), timestamp=timestamp)
-    write = yield from _keeping_increments(session, keyspace, write, seen.value)
-    partition = partition_of(token(keyspace.name, target.key), topology.partition_bits)
-    replicas = topology.current_replicas(partition, keyspace.n)
-    acked = {*(yield from execute(write)).acked}
-    if topology.is_multi_region and not are_met(
-        write_quorums(topology, partition, keyspace, session.scope()), acked
-    ):
-        # As in a Paxos round, the caller's region gets the write too if it can.
-        yield [write._replace(w=0, consistency="")]
-    if are_met(needed := [Quorum(replicas, majority(len(replicas)))], acked):
-        return
-    # A fallback node was faster than a replica, but the next holder reads only the replicas.
-    result: WriteResult | Failure
-    (result,) = yield [write._replace(w=keyspace.n)]
-    acked.update(() if isinstance(result, Failure) else result.acked)
-    if not are_met(needed, acked):
-        text = "the write was stored, but a majority of the key's replicas have not confirmed it"
-        raise CommandError(text, "UNCERTAIN")
+    write = yield from _keeping_increments(session, keyspace, write, target.value_in(seen))
+    yield from unbuffered(session, commit(session, [write], needs_majority=True))
 
 
 def _keeping_increments(

@@ -124,6 +124,14 @@ class Executor:
             why_closed=lambda: host.why_closed,
         )
 
+    def validated(self, write: Write) -> ClientWrite:
+        """Return the core's form of a write, without running it or checking permissions.
+
+        Raises:
+            InvalidOperation: The write is invalid.
+        """
+        return _Preparer(self.validator, self.clock, 0).write(0, write)
+
     async def execute(
         self,
         requests: Sequence[Request],
@@ -224,9 +232,9 @@ class _Preparer:
                 if isinstance(request, Read):
                     ops.append(self._read(op_id, request))
                 elif isinstance(request, Write):
-                    ops.append(self._write(op_id, request))
+                    ops.append(self.write(op_id, request))
                 elif isinstance(request, ConditionalCall):
-                    ops.append(self._write(op_id, _as_write(request)))
+                    ops.append(self.write(op_id, _as_write(request)))
                 else:
                     ops.append(scan_for_caller(self._validator, op_id, request, self._timeout_ms))
                     continue
@@ -255,7 +263,8 @@ class _Preparer:
             request.match,
         )  # fmt: skip
 
-    def _write(self, op_id: int, request: Write) -> ClientWrite:
+    def write(self, op_id: int, request: Write) -> ClientWrite:
+        """Return the core's operation for a write, or raise InvalidOperation."""
         validator, operation, now_ms = self._validator, request.operation, self._now_ms
         keyspace, scope = self._target(request, request.w)
         if request.ttl_ms or operation.expires_ms or keyspace.ttl_s:

@@ -457,6 +457,7 @@ class Host:
         assert self.transport is not None
         if world.now_us - self._paused_us > 1_000 * world.limits.silence_ms + _PULSE_US:
             self.resumed_us = world.now_us
+            self.pump.latches.on_stalled()
             self.transport.inbound.on_resumed((world.now_us - self._paused_us) / 1e6)
             if self.redis is not None:
                 self.soon(self.redis.service.on_resumed)

@@ -3,7 +3,8 @@
 Any two majorities of a key's replicas intersect, so nodes need not agree on which are healthy.
 While a partition moves or n changes, the choice has a majority of each list of replicas, and so
 intersects the choices under the previous and the next topology. In a `local` keyspace only the
-replicas in the node's region count, so commands are isolated within each region.
+replicas in the node's region count, so commands are isolated within each region, unless they ask
+for a global majority as well.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import NamedTuple
 from kvnode.core.requests.node_order import best_first
 from kvnode.core.ring.quorums import Quorum, Scope, quorums
 from kvnode.core.ring.scopes import node_scope
-from kvnode.core.ring.topology import Keyspace, Topology
+from kvnode.core.ring.topology import Consistency, Keyspace, Topology
 from kvnode.core.ring.types import VACANT
 
 
@@ -37,6 +38,7 @@ def choose_quorum(
     suspects: Container[int] = (),
     slow: Container[int] = (),
     in_use: Container[int] = (),
+    is_global: bool = False,
 ) -> LatchQuorum:
     """Return a majority of a partition's replicas, or else all that are reachable.
 
@@ -49,10 +51,11 @@ def choose_quorum(
         suspects: The peers that the failure detector suspects.
         slow: The peers whose heartbeats keep being late.
         in_use: The nodes at which the command has a place in the queue, which it prefers to keep.
+        is_global: Whether a `local` keyspace also needs a majority of all regions' replicas.
     """
     chosen: dict[int, None] = {}
     lacks_majority = False
-    for owners, needed in _majorities(topology, keyspace, partition, own):
+    for owners, needed in _majorities(topology, keyspace, partition, own, is_global):
         # Preferring low numbers lets the keys of one command, and competing nodes, meet early.
         nodes = sorted(node for node in owners if node in reachable)
         nodes = best_first(topology, nodes, suspects=suspects, slow=slow, in_use=in_use, near=own)
@@ -64,7 +67,7 @@ def choose_quorum(
 
 
 def _majorities(
-    topology: Topology, keyspace: Keyspace, partition: int, own: int
+    topology: Topology, keyspace: Keyspace, partition: int, own: int, is_global: bool
 ) -> Iterator[Quorum]:
     transfer, region = topology.transfer(partition), node_scope(topology, own).region
     for nodes in (topology.owner_numbers[partition], *([transfer.owners] if transfer else ())):
@@ -73,6 +76,8 @@ def _majorities(
             needed = majority_of(len(owners) - owners.count(VACANT))
             overall, *regional = quorums(topology, owners, scope, needed)
             yield from regional or [overall]  # The regions' majorities add up to an overall one.
+            if is_global:
+                yield from quorums(topology, owners, Scope(region, Consistency.GLOBAL), needed)
 
 
 def majority_of(replicas: int) -> int:

@@ -7,6 +7,7 @@ Invariants:
 - A part waits only while no later part is requested or granted, which rules out deadlock.
 - A hold is granted only under the current topology, and with no part at a node that is down.
 - A hold that reaches no majority is granted all the same, so both sides of a partition can write.
+- A granted hold's `protection` shows whether a replica may have dropped a latch that it needs.
 - A peer's leaf is compared only if it was taken while the key's whole majority was latched. An
   earlier holder could otherwise have written after it. That is certain only if the majority is
   this node and that peer, and this node has granted its part at once.
@@ -16,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import Protocol, TypeAlias
 
 from kvnode.core.base.leaf_match import PREFIX_SHIFT, LeafMatch
@@ -59,6 +61,19 @@ _Part: TypeAlias = tuple[int, Modes, bool]
 """A node, the latches to take there, and whether the previous part is at the same node."""
 
 
+class Protection(Enum):
+    """How sure a command can be that no other command has got its latches."""
+
+    INTACT = auto()
+    """Healthy replicas hold all the latches that the command can have."""
+    DOUBTFUL = auto()
+    """A replica is suspected or the topology has changed, and no replacement is granted yet."""
+    BROKEN = auto()
+    """A replica is down and no replacement is granted yet, or a missing majority has returned."""
+    LOST = auto()
+    """This process has stalled for so long that its peers may have dropped the latches."""
+
+
 @dataclass(slots=True, eq=False)
 class Hold:
     """The latches that one command holds or waits for."""
@@ -72,12 +87,22 @@ class Hold:
     """The caller sets this if it has to wait. It must only schedule work."""
     is_granted: bool = False
     lacks_majority: bool = False
+    """Whether it reached no majority when it was granted, or does so while it waits."""
+    protection: Protection = Protection.INTACT
+    on_protection: Callable[[Hold], None] | None = None
+    """Gets the hold whenever `protection` has changed."""
+    needed: tuple[list[_Part], bool] | None = None
+    """Once a granted hold's replicas have changed, its new parts and whether they are too few."""
+    has_lost_part: bool = False
+    """Whether a replica that had granted a part is down, and has not been replaced."""
     is_outdated: bool = False
     """Whether the topology or a peer's state has changed since the parts were chosen."""
     is_everywhere: bool = False
     """Whether it needs every node at which a command can latch its keys, and not a majority."""
     needs_isolation: bool = False
     """Whether it needs a majority even in a keyspace whose commands are not isolated."""
+    is_global: bool = False
+    """Whether it needs a majority of all regions' replicas even in a `local` keyspace."""
     compared: str = ""
     """The keyspace whose leaves the hold compares, or empty if it compares none."""
     candidates: dict[int, LeafMatch] = field(default_factory=dict)
@@ -116,6 +141,7 @@ class Latches:
         overtakes: bool = False,
         is_everywhere: bool = False,
         needs_isolation: bool = False,
+        is_global: bool = False,
         compares: bool = False,
     ) -> Hold:
         """Begin to take latches.
@@ -125,14 +151,16 @@ class Latches:
             overtakes: Whether the command holds others already.
             is_everywhere: As in `Hold`.
             needs_isolation: As in `Hold`. Such a hold compares no leaves.
+            is_global: As in `Hold`. It needs `needs_isolation`.
             compares: Whether the command is going to read, and so wants `Hold.matches`.
         """
         if self._topology is not self._current_topology():
             self.refresh()
         hold = Hold(wanted, overtakes, [], [], is_everywhere=is_everywhere)
-        hold.needs_isolation = needs_isolation
+        hold.needs_isolation, hold.is_global = needs_isolation, is_global
         self.holds[hold] = None
-        hold.parts = parts = self._plan(hold, ())
+        parts, hold.lacks_majority = self._plan(hold, ())
+        hold.parts = parts
         if compares and len(wanted) == 1 and not needs_isolation:
             self._begin_comparing(hold)
         for part in parts:
@@ -196,6 +224,12 @@ class Latches:
         self._suspects.discard(node)
         self.refresh()
 
+    def on_stalled(self) -> None:
+        """Give up the latches at all peers, which drop those of a node that falls silent."""
+        for hold in self.holds:
+            if any(grantor is not self.table for grantor, _ in hold.sent):
+                _protect(hold, Protection.LOST)
+
     def refresh(self) -> None:
         """Choose the replicas of all holds again, because the topology or a peer has changed."""
         self._topology = topology = self._current_topology()
@@ -214,9 +248,16 @@ class Latches:
         """Wait for the first part that is missing, or grant the hold."""
         if hold.is_outdated:
             hold.is_outdated = False
-            parts = self._plan(hold, {node for node, _, _ in hold.parts})
-            (self._supplement if hold.is_granted else self._switch)(hold, parts)
+            parts, lacks_majority = self._plan(hold, {node for node, _, _ in hold.parts})
+            if hold.is_granted:
+                hold.needed = parts, lacks_majority
+                self._supplement(hold, parts)
+            else:
+                hold.lacks_majority = lacks_majority
+                self._switch(hold, parts)
         if hold.is_granted:
+            if hold.needed is not None:
+                _protect(hold, self._protection_of(hold, *hold.needed))
             return
         sent = hold.sent
         for _, request in sent:
@@ -246,12 +287,29 @@ class Latches:
         for place in reversed(range(len(hold.parts))):
             if hold.parts[place][0] not in self._grantors:
                 del hold.parts[place]
+                hold.has_lost_part = True
                 self._withdraw([hold.sent.pop(place)])
         had = {(node, name) for node, modes, _ in hold.parts for name in modes}
         for node, modes, continues in parts:
             if lacking := {name: mode for name, mode in modes.items() if (node, name) not in had}:
                 hold.parts.append((node, lacking, continues))
                 self._request(hold, hold.parts[-1], waits=True)
+
+    def _protection_of(self, hold: Hold, parts: list[_Part], lacks_majority: bool) -> Protection:
+        """Compare the latches that a running command has with those that it needs now."""
+        if hold.lacks_majority:
+            return Protection.INTACT if lacks_majority else Protection.BROKEN
+        granted = {
+            (node, name)
+            for (node, modes, _), (_, request) in zip(hold.parts, hold.sent, strict=True)
+            if request.is_granted
+            for name in modes
+        }
+        if lacks_majority or any((x, name) not in granted for x, each, _ in parts for name in each):
+            return Protection.BROKEN if hold.has_lost_part else Protection.DOUBTFUL
+        hold.has_lost_part = False
+        is_healthy = self._suspects.isdisjoint(node for node, _, _ in parts)
+        return Protection.INTACT if is_healthy else Protection.DOUBTFUL
 
     def _request(self, hold: Hold, part: _Part, *, waits: bool) -> bool:
         """Request a hold's next part. Return False if it is refused at once."""
@@ -301,10 +359,11 @@ class Latches:
 
     # ---- choosing the parts ----------------------------------------------------------------
 
-    def _plan(self, hold: Hold, in_use: Collection[int]) -> list[_Part]:
+    def _plan(self, hold: Hold, in_use: Collection[int]) -> tuple[list[_Part], bool]:
+        """Return the parts that a hold needs, and whether they fall short of a majority."""
         by_node: dict[int, Modes] = {}
         quorums = {} if in_use or hold.needs_isolation else self._quorums
-        hold.lacks_majority = False
+        lacks_majority = False
         for keyspace, modes in hold.wanted.items():
             for name, mode in modes.items():
                 place = keyspace, name >> self._shift
@@ -314,13 +373,13 @@ class Latches:
                     quorum = quorums.get(place)
                 if quorum is None:
                     quorum = quorums[place] = self._quorum(*place, hold, in_use)
-                hold.lacks_majority |= quorum.lacks_majority
+                lacks_majority |= quorum.lacks_majority
                 for node in quorum.nodes:
                     if node in by_node:
                         by_node[node][name] = mode
                     else:
                         by_node[node] = {name: mode}
-        return _in_order(by_node)
+        return _in_order(by_node), lacks_majority
 
     def _quorum(
         self, name: str, partition: int, hold: Hold, in_use: Collection[int]
@@ -341,6 +400,7 @@ class Latches:
             suspects=self._suspects,
             slow=self._slow_peers,
             in_use=in_use,
+            is_global=hold.is_global,
         )
 
     def _everywhere(self, name: str, partition: int) -> LatchQuorum:
@@ -353,6 +413,13 @@ class Latches:
             holders = topology.holders(partition, keyspace.copies)
             nodes = [node for node in nodes if node in holders or node == self._number]
         return LatchQuorum(tuple(nodes))
+
+
+def _protect(hold: Hold, protection: Protection) -> None:
+    if hold.protection not in (protection, Protection.LOST):
+        hold.protection = protection
+        if hold.on_protection is not None:
+            hold.on_protection(hold)
 
 
 def _in_order(by_node: dict[int, Modes]) -> list[_Part]:

@@ -88,7 +88,7 @@ def answer(
         0 if winner is None else winner.expires_ms,
     )
     if op.request.with_header or type_of(merged).is_convergent:
-        return typed_result(op.request, result, merged.versions)
+        return typed_result(result, merged.versions, with_header=op.request.with_header)
     return result
 
 

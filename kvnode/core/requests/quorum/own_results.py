@@ -40,7 +40,8 @@ def own_result(
             sign_context(cluster_key, request.key, record.context), winner.timestamp,
             Confidence.AGREED, NO_DETAIL._replace(versions=record.versions), winner.expires_ms,
         )  # fmt: skip
-        if type(typed := typed_result(request, result, record.versions)) is not GetResult:
+        typed = typed_result(result, record.versions, with_header=request.with_header)
+        if type(typed) is not GetResult:
             return typed
         result = typed
     return result._replace(is_own_copy=True)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvnode.core.messages.events import ClientGet, Detail, ErrorCode, Failure, GetResult, Outcome
+from kvnode.core.messages.events import Detail, ErrorCode, Failure, GetResult, Outcome
 from kvnode.core.typed_keys import type_in, wrong_type
 from kvnode.core.versions.dvvset import Version
 from kvnode.core.versions.types.counter import COUNTER
@@ -18,16 +18,16 @@ NO_DETAIL = Detail((), (), "", (), (), False, False)
 
 
 def typed_result(
-    request: ClientGet, result: GetResult, versions: Sequence[Version]
+    result: GetResult, versions: Sequence[Version], *, with_header: bool
 ) -> GetResult | Failure:
     """Return a read's result with the header that it has asked for, or its wrong-type error."""
-    if request.with_header:
+    if with_header:
         header = COUNTER.state_of(versions).full_header()
         return result._replace(detail=(result.detail or NO_DETAIL)._replace(header=header))
     if (found := type_in(result.value)) is None:
         return result
     return Failure(
-        request.id,
+        result.id,
         ErrorCode.INVALID_REQUEST,
         Outcome.NONE,
         wrong_type(found),

@@ -222,7 +222,7 @@ def _add_if(
     added = changed = 0
     for at, pair in enumerate(pairs):
         if changed:
-            with after_write(f"only the first {at:,} members are confirmed"):
+            with after_write(session, f"only the first {at:,} members are confirmed"):
                 before, after = yield from write(pair)
         else:
             before, after = yield from write(pair)

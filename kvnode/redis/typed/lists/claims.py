@@ -414,7 +414,7 @@ def resolve_claims(home: HomeList) -> Steps[None]:
     """End some of the claims that are in doubt. A failure only postpones that."""
     now_ms = home.host.wall_ms()
     names = home.memory.take_due_claims(now_ms, _RESOLVED_AT_ONCE, now_ms + _RESOLVE_AGAIN_MS)
-    if not names:
+    if not names or home.memory.changes is not None:  # A borrower leaves them to the home.
         return
     writer = HomeList(home.session, home.key.key, home.memory, writes=True)
     with suppress(CommandError):

@@ -28,6 +28,8 @@ from kvnode.redis.typed.blocking import announce
 from kvnode.redis.typed.keys import Member, Span, TypedKey
 from kvnode.redis.typed.lists import passes
 from kvnode.redis.typed.summaries import SCANNED_MEMBERS, Inquiry
+from kvnode.redis.values.buffer import in_one_commit
+from kvnode.redis.values.commits import COMMIT_WRITES_MAX
 from kvnode.redis.values.headers import header_write, retire
 from kvnode.redis.values.stored import generation_of
 from kvnode.runtime.clients.requests import Request
@@ -36,6 +38,8 @@ from kvproto.formats.timestamps import ms_of_hlc
 from kvproto.policy.command_retries import CALL_ID_BYTES
 
 STILL_COUNTING = "the list has a new home, which is still counting its items: try again"
+_ITEMS_PER_COMMIT = COMMIT_WRITES_MAX - 1
+"""The header is written with them."""
 _MARK_TICKS = 64
 _PASS_POLL_S = 0.1
 _SLOW_PAGE_MS = 50
@@ -86,6 +90,14 @@ class HomeList:
             CommandError: The key has another type, or a read failed.
         """
         results = yield from self.key.open_with(reads)
+        if self.memory.changes is not None:  # The command has borrowed the memory.
+            self._check_watermark()
+            while not self.memory.is_counted:
+                yield from passes.count(self.session, self.key.key, self.memory)
+            return results
+        if self.memory.loan is not None:  # Its borrower may have stored items, and died.
+            self.memory.end_loan()
+            self.memory.invalidate()
         if not self._is_outdated:
             yield from self._update_memory(is_probe)
         if self._is_outdated and self._keeps_its_time:
@@ -297,7 +309,7 @@ class HomeList:
         memory.pushing[watermark] += len(items)
         length = memory.length + memory.pushing[watermark]
         try:
-            while some := stamps[done : done + REQUESTS_PER_STEP]:
+            while some := stamps[done : done + _ITEMS_PER_COMMIT]:
                 if done and self._is_getting_late():
                     self.key = self._new_key()
                     yield from self.open()
@@ -328,10 +340,13 @@ class HomeList:
             CommandError: A write failed.
         """
         with self.adding(list(items), is_pushed=is_pushed):
-            yield from self.create()
-            yield from self.key.write(
-                {name: list_entries.stored(item) for name, item in items.items()}
-            )
+            yield from in_one_commit(self.session, self._write_items([*items.items()]))
+
+    def _write_items(self, items: list[tuple[bytes, bytes]]) -> Steps[None]:
+        yield from self.create()
+        for start in range(0, len(items), REQUESTS_PER_STEP):
+            some = items[start : start + REQUESTS_PER_STEP]
+            yield from self.key.write({name: list_entries.stored(item) for name, item in some})
 
     @contextmanager
     def adding(self, names: list[bytes], *, is_pushed: bool = False) -> Iterator[None]:

@@ -10,7 +10,7 @@ import asyncio
 from itertools import groupby
 
 from kvnode.core.typed_keys import KeyType
-from kvnode.redis.procedures.steps import Steps, sleep, without_use
+from kvnode.redis.procedures.steps import Steps, sleep, wait, without_use
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.list_entries import FIRST, LAST, after, claim_in, offset_of
 from kvnode.redis.state.list_memory import ListMemory, Watch
@@ -28,6 +28,7 @@ _PAGE_MS_MAX = 100
 """The most that one page adds to the time of a pass. A longer wait was for a stalled or overloaded
 node, and must not make a short list count as large.
 """
+_LOAN_WAIT_S = 1.0
 _ALL = Span(FIRST)
 
 
@@ -107,6 +108,9 @@ def count(session: Session, name: bytes, memory: ListMemory) -> Steps[bool]:
             memory.watermark = key.watermark
             memory.invalidate()  # The watch may have recorded items that no longer count.
         while invalidations == memory.invalidations:
+            if memory.loan is not None:  # The page may have items that the home does not know yet.
+                yield from wait(_await_return(memory.loan.ended))
+                continue
             items = items_among(session, memory, page.members, watch)
             run_start = _cover(memory, items, run_start)
             if page.members or not page.cursor:
@@ -123,6 +127,13 @@ def count(session: Session, name: bytes, memory: ListMemory) -> Steps[bool]:
             memory.pass_pages += 1
             page = yield from key.page(_ALL, PAGE_ITEMS, page.cursor)
     return False
+
+
+async def _await_return(ended: asyncio.Event) -> None:
+    try:
+        await asyncio.wait_for(ended.wait(), _LOAN_WAIT_S)
+    except TimeoutError:
+        raise CommandError("a script or a transaction is using the list", "TRYAGAIN") from None
 
 
 def _cover(memory: ListMemory, items: list[Member], run_start: bytes | None) -> bytes | None:

@@ -20,10 +20,11 @@ from kvnode.redis.state import list_entries
 from kvnode.redis.state.key_queues import await_turn
 from kvnode.redis.state.list_entries import item_in
 from kvnode.redis.state.session import Session, node_session
-from kvnode.redis.typed.homes import Procedure, call_home, home_procedure
+from kvnode.redis.typed.homes import Procedure, home_procedure
 from kvnode.redis.typed.keys import REPLY_MEMBERS_MAX, Member
 from kvnode.redis.typed.lists import claims
 from kvnode.redis.typed.lists.home import HomeList, Walk
+from kvnode.redis.typed.lists.loans import call_list, memory_of
 from kvnode.redis.typed.lists.passes import PAGE_ITEMS
 from kvnode.redis.values.headers import MEMBER_PROBES, scan_for_member
 from kvnode.runtime.clients.validation import EXPIRED
@@ -51,7 +52,7 @@ def _on_list(
     def register(body: _Body) -> Procedure:
         @wraps(body)
         def procedure(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Reply]:
-            with session.host.lists.use(session.keyspace, key) as memory, ExitStack() as cleanup:
+            with memory_of(session, key) as memory, ExitStack() as cleanup:
                 home = HomeList(session, key, memory, writes=writes, is_push=not needs_count)
                 yield from opening(home, arguments, cleanup)
                 if needs_count:
@@ -93,7 +94,7 @@ def list_has_items(session: Session, key: bytes, arguments: list[bytes]) -> Step
 
     The reply is None if the list has expired or was deleted since the caller read its watermark.
     """
-    with session.host.lists.use(session.keyspace, key) as memory:
+    with memory_of(session, key) as memory:
         home = HomeList(session, key, memory, writes=True)
         try:
             yield from home.open(is_probe=True)
@@ -109,7 +110,7 @@ def list_has_items(session: Session, key: bytes, arguments: list[bytes]) -> Step
 
 
 def _has_items(session: Session, key: bytes, watermark: int) -> Steps[bool]:
-    reply = yield from call_home(session, key, list_has_items, [b"%d" % watermark])
+    reply = yield from call_list(session, key, list_has_items, [b"%d" % watermark])
     if reply is not None:
         return bool(reply)
     # A caller that took an expired list for an emptied one would retire it, and cancel its expiry.
@@ -477,6 +478,25 @@ def list_trim(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     if removed:
         yield from home.after_removal()
     return None
+
+
+@_on_list(writes=True)
+def list_take(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
+    """Delete items at one end of a borrowed list. Return their names, values and timestamps."""
+    is_right, count = bool(arguments[0]), int(arguments[1])
+    taken: list[Member] = []
+    size = 0
+    while (wanted := min(count - len(taken), REQUESTS_PER_STEP)) and size < claims.POP_BYTES_MAX:
+        with home.walk(is_right) as walk:
+            if not (items := (yield from walk.next(wanted + 1))[:wanted]):
+                break
+            yield from _delete(home, [each.name for each in items])
+            walk.cut_through(items[-1].name)
+        taken += items
+        size += sum([len(each.value) for each in items])
+    if taken:
+        yield from home.after_removal()
+    return [[*each] for each in taken]
 
 
 def _delete(home: HomeList, names: list[bytes]) -> Steps[None]:

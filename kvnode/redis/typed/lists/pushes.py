@@ -1,8 +1,8 @@
-"""The pushes of scripts and transactions, which go on at the next home if the first one fails.
+"""The pushes of scripts and transactions that cannot borrow their list (see `loans`).
 
-An uncertain push would stop a script halfway, after it may have deleted the jobs that it is moving.
-The run has the list to itself, so its own node can choose the positions. Every home then stores the
-same members, and a push that runs twice counts once.
+Such a push goes on at the next home if the first one fails. An uncertain push would stop a script
+halfway, after it may have deleted the jobs that it is moving. The run's own node therefore chooses
+the positions. Every home then stores the same members, and a push that runs twice counts once.
 
 Invariant: a home accepts new positions only beyond the list's end, even if a clock is wrong.
 """
@@ -30,7 +30,7 @@ def push_within_run(session: Session, key: bytes, end: bytes, items: list[bytes]
     Raises:
         CommandError: The push failed, or its outcome is unknown.
     """
-    return (yield from in_groups(items, partial(_push_group, session, key, end)))[-1]
+    return (yield from in_groups(session, items, partial(_push_group, session, key, end)))[-1]
 
 
 def _push_group(session: Session, key: bytes, end: bytes, items: Sequence[bytes]) -> Steps[int]:

@@ -3,6 +3,8 @@
 Concurrent single pops at one end of a list share a call of its home, and so do their releases
 (kvnode.redis.state.shared_calls). Each pop keeps its own command id and its own claim.
 
+A run that has borrowed the list (kvnode.redis.typed.lists.loans) deletes its items in its buffer.
+
 Invariants:
 - A shared call begins after all its pops, so an empty list is a valid result for each of them.
 - A pop that a shared call has not served goes on alone, under the same command id.
@@ -11,18 +13,23 @@ Invariants:
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from kvnode.redis.procedures.steps import Steps
+from kvnode.core.typed_keys import KeyType
+from kvnode.redis.procedures.steps import Steps, write_all
 from kvnode.redis.protocol.replies import CommandError
-from kvnode.redis.state.list_entries import COMMAND_ID_BYTES, command_id
+from kvnode.redis.state.list_entries import COMMAND_ID_BYTES, Claim, command_id, item_in
 from kvnode.redis.state.session import Host, Session, node_session
 from kvnode.redis.state.shared_calls import ALONE, Alone, Share, next_pass
 from kvnode.redis.state.terms import Attempt, Terms
 from kvnode.redis.typed.homes import Procedure, call_home
+from kvnode.redis.typed.keys import Member, TypedKey
 from kvnode.redis.typed.lists import claims, procedures
+from kvnode.redis.typed.lists.loans import borrow, call_list
 from kvnode.redis.values.attempts import under_terms
+from kvnode.redis.values.buffer import after_commit, buffer_of
 from kvnode.redis.values.wholes import as_whole, new_moment
 from kvproto.formats.reasons import Reason
 
@@ -68,6 +75,64 @@ def move(session: Session, key: bytes, end: bytes, destination: bytes, to: bytes
     """Claim an item at one end of a list, and store it at one end of another."""
     arguments = [_command_id(session), end, destination, to]
     return _take(session, key, procedures.list_move, arguments, None)
+
+
+def pop_borrowed(session: Session, key: bytes, end: bytes, count: int) -> Steps[list[bytes]]:
+    """Delete up to `count` items at one end of a list, in the command's buffer."""
+    items = yield from _take_borrowed(session, key, end, count)
+    (yield from borrow(session, key)).popped += items
+    return [item_in(each.value) for each in items]
+
+
+def move_borrowed(
+    session: Session, key: bytes, end: bytes, destination: bytes, to: bytes
+) -> Steps[bytes | None]:
+    """Move an item from one list to another, in the command's buffer."""
+    yield from borrow(session, key)
+    if not (yield from call_list(session, key, procedures.list_length, [])):
+        return None  # Redis does not look at the destination then.
+    yield from borrow(session, destination)
+    yield from call_list(session, destination, procedures.list_length, [])  # It checks the type.
+    for taken in (yield from _take_borrowed(session, key, end, 1)):
+        item = item_in(taken.value)
+        yield from call_list(session, destination, procedures.list_push, [to, b"", item])
+        return item
+    return None
+
+
+def _take_borrowed(session: Session, key: bytes, end: bytes, count: int) -> Steps[list[Member]]:
+    reply: Any = yield from call_list(session, key, procedures.list_take, [end, b"%d" % count])
+    if reply and (buffer := buffer_of(session)) is not None:
+        buffer.rely_on_latches()
+    return [Member(*each) for each in reply]
+
+
+def claim_popped(session: Session) -> Steps[None]:
+    """Buffer claims for a run's popped items, so that they return if its reply is lost."""
+    buffer, host = buffer_of(session), session.host
+    for (keyspace, name), borrowed in buffer.loans.items() if buffer else ():
+        if not borrowed.popped:
+            continue
+        key = TypedKey(replace(session, keyspace=keyspace), name, KeyType.LIST, writes=True)
+        writes, held = [], list[bytes]()
+        for item in borrowed.popped:
+            key.stamp_after(item.timestamp)
+            claim = Claim(_command_id(session), item_in(item.value), item.timestamp)
+            writes.append(key.writing(item.name, claim.encoded(), key.stamp))
+            held += item.name, b"%d" % key.stamp
+        yield from write_all(writes)
+        yield from after_commit(session, _end_after_reply(session, (host, keyspace, name, held)))
+
+
+def confirm_popped(session: Session) -> None:
+    """Let a run's pops so far stay if its reply is lost, because it may have stored the items."""
+    for borrowed in buffer.loans.values() if (buffer := buffer_of(session)) else ():
+        borrowed.popped.clear()
+
+
+def _end_after_reply(session: Session, held: tuple[Host, str, bytes, list[bytes]]) -> Steps[None]:
+    session.after_reply(release(*held), if_lost=give_back(*held))
+    yield from ()
 
 
 def release(host: Host, keyspace: str, key: bytes, held: list[bytes]) -> Steps[None]:

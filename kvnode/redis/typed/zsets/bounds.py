@@ -2,8 +2,8 @@
 
 The *bounds* are an entry that says "every index entry lies in [start, end)". A command that has
 removed members from an end sometimes narrows them in three steps: it proposes new bounds, scans the
-part that they exclude, and confirms them. A command that adds an index entry reads the bounds
-afterwards, and deletes them if they exclude it.
+part that they exclude, and confirms them. A command that adds an index entry deletes the bounds if
+they exclude it. Unless its latch keeps removing commands away, it reads them again afterwards.
 
 Invariants:
 - Readers use only confirmed bounds. Either the scan has found a new entry, or that entry's writer
@@ -17,13 +17,12 @@ from __future__ import annotations
 import struct
 from typing import Final, NamedTuple
 
-from kvnode.core.messages.events import GetResult
 from kvnode.core.ring.scopes import reads_see_all_writes
 from kvnode.core.writes.put import Put
 from kvnode.redis.procedures.steps import Steps, execute
 from kvnode.redis.typed.keys import Member, TypedKey
 from kvnode.redis.typed.zsets.layout import INDEX_END, Interval
-from kvnode.runtime.clients.requests import Request, Write
+from kvnode.runtime.clients.requests import Write
 
 BOUNDS: Final = INDEX_END
 """The name of the entry."""
@@ -56,17 +55,10 @@ def usable_bounds(key: TypedKey, found: Member | None) -> Interval | None:
     return bounds.interval if bounds.is_confirmed and key.now_ms < bounds.ends_ms else None
 
 
-def widening(key: TypedKey, result: GetResult, entries: list[bytes]) -> list[Request]:
-    """Return the write that deletes the bounds, if they exclude one of these new index entries.
-
-    `result` must be from a read of the bounds that began after the entries were acknowledged.
-    """
-    if (found := key.member_in(BOUNDS, result)) is None:
-        return []
-    start, end = _decode(found.value).interval[:2]
-    if all(start <= entry < end for entry in entries):
-        return []
-    return [key.writing(BOUNDS, None, found.timestamp + 2)]
+def covers(bounds: Member, entries: list[bytes]) -> bool:
+    """Return whether the bounds, confirmed or not, include all of these index entries."""
+    start, end = _decode(bounds.value).interval[:2]
+    return all(start <= entry < end for entry in entries)
 
 
 def is_narrowing_due(key: TypedKey, removed: int) -> bool:

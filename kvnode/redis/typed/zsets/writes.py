@@ -1,10 +1,10 @@
 """Adds, moves and removes the members of a sorted set, together with their index entries.
 
 Invariants:
-- A member's index entry is acknowledged before the member is written, so a command that fails
-  leaves at most an index entry too many, which readers skip.
-- An index entry is deleted only after, and with the timestamp of, a version of its member that has
-  another score or none. If the member later gets that score again, its new index entry wins.
+- A member's index entry is stored with the member or earlier, so a command that fails leaves at
+  most an index entry too many, which readers skip.
+- An index entry is deleted with the timestamp of a version of its member that has another score or
+  none, and never before it. If the member later gets that score again, its new index entry wins.
 """
 
 from __future__ import annotations
@@ -14,16 +14,15 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from kvnode.core.messages.events import Failure
 from kvnode.core.typed_keys import KeyType
-from kvnode.redis.procedures.steps import Steps, as_node, error_of, write_all
+from kvnode.redis.procedures.steps import Steps, as_node, write_all
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.blocking import announce
 from kvnode.redis.typed.keys import MEMBERS_PER_STEP, Attempts, Member, TypedKey
 from kvnode.redis.typed.member_writes import after_write, in_groups
 from kvnode.redis.typed.named_pops import NamedPop, is_named_pop
-from kvnode.redis.typed.zsets.bounds import BOUNDS, is_narrowing_due, narrow, widening
+from kvnode.redis.typed.zsets.bounds import BOUNDS, covers, is_narrowing_due, narrow
 from kvnode.redis.typed.zsets.layout import (
     Scored,
     entry_of,
@@ -32,9 +31,9 @@ from kvnode.redis.typed.zsets.layout import (
     scored,
 )
 from kvnode.redis.typed.zsets.reads import IndexReader, Selection
-from kvnode.redis.values.access import for_writer
+from kvnode.redis.values.buffer import after_commit, buffer_of
+from kvnode.redis.values.latching import has_majority, isolates
 from kvnode.redis.values.stored import Update
-from kvnode.runtime.clients.requests import Request
 from kvproto.formats.expiry import NEVER
 from kvproto.policy.command_retries import score_text
 
@@ -64,22 +63,21 @@ def add(
         key = TypedKey(session, name, KeyType.SORTED_SET, writes=True, attempts=by_name)
         # A member that seems to need no change is written too, because a hint may hold another.
         values = {member_name(each): Scored(scores[each], each).value for each in group}
-        found = yield from key.open(list(values))
-        entries = {each: entry_of(each, value) for each, value in key.still_needed(values).items()}
-        # An earlier attempt has written a member only after its index entry.
-        new = {each: entry for each, entry in entries.items() if not key.earlier_write(each)}
-        if new:
-            yield from key.create()
-        stamp = key.stamp
+        bounds, *found = yield from key.open([BOUNDS, *values])
         members = key.still_needed(values)
-        further = yield from _write_in_order(key, new.values(), members, stamp, [*entries.values()])
-        announce(session, name)
-        old = {x.name: entry_of(x.name, x.value) for x in found if x and x.name in new}
-        stale = [entry for each, entry in old.items() if entry != new[each]]
-        yield from _finish(further + [key.writing(each, None, stamp) for each in stale])
+        if not all(map(key.earlier_write, members)):
+            yield from key.create()
+        old = {x.name: entry_of(x.name, x.value) for x in found if x and x.name in members}
+        new = {each: entry_of(each, value) for each, value in members.items()}
+        stale = [x for each, x in old.items() if x != new[each] and not key.earlier_write(each)]
+        changes = dict.fromkeys(new.values(), b"") | {**members} | dict.fromkeys(stale)
+        yield from _write(key, changes, key.stamp)
+        yield from _after_adding(key, bounds, [*new.values()])
         return [_score_before(key, *pair) for pair in zip(values, found, strict=True)]
 
-    return [score for group in (yield from in_groups(list(scores), write)) for score in group]
+    return [
+        score for group in (yield from in_groups(session, list(scores), write)) for score in group
+    ]
 
 
 def _score_before(key: TypedKey, name: bytes, found: Member | None) -> float | None:
@@ -99,7 +97,7 @@ def remove(session: Session, name: bytes, members: Sequence[bytes]) -> Steps[int
         if (outcome := (yield from pop.run())) is not None:
             if (gone := outcome.member) is not None:
                 entry = scored(gone).entry
-                yield from _finish([pop.key.writing(entry, None, gone.timestamp)])
+                yield from _delete_stale(pop.key, [entry], gone.timestamp)
                 yield from after_removal(pop.key, 1, entry, is_from_top=False)
             elif outcome.is_removed:
                 yield from pop.key.after_removal()
@@ -116,11 +114,13 @@ def remove(session: Session, name: bytes, members: Sequence[bytes]) -> Steps[int
         found = yield from key.open(names)
         old = [scored(each).entry for each in found if each and not key.earlier_write(each.name)]
         yield from key.renew()
-        yield from _delete(key, [*key.still_needed(dict.fromkeys(names))], old)
+        yield from _write(
+            key, {**key.still_needed(dict.fromkeys(names)), **dict.fromkeys(old)}, key.stamp
+        )
         entries = old or entries
         return sum(map(key.existed, names, found))
 
-    removed = sum((yield from in_groups(members, write)))
+    removed = sum((yield from in_groups(session, members, write)))
     if entries:
         yield from after_removal(key, removed, max(entries), is_from_top=False)
     elif session.terms.is_retry:  # An earlier attempt may have removed the last member.
@@ -155,7 +155,9 @@ def remove_selected(reader: IndexReader, selection: Selection) -> Steps[int]:
             for member in (yield from reader.key.get([*entries])):
                 if member is not None and attempt.yields_to(member.timestamp):
                     del entries[member.name]
-        yield from _delete(reader.key, [*entries], [*entries.values()])
+        yield from _write(
+            reader.key, dict.fromkeys([*entries, *entries.values()]), reader.key.stamp
+        )
         removed += len(entries)
         return found
 
@@ -166,7 +168,7 @@ def remove_selected(reader: IndexReader, selection: Selection) -> Steps[int]:
         return 0
     last = found[-1]
     while len(found) == MEMBERS_PER_STEP and removed != selection.limit:
-        with after_write(f"only the first {removed:,} removals are confirmed"):
+        with after_write(session, "only some of the removals are confirmed"):
             reader = IndexReader(session, name, writes=True)
             yield from reader.open()
             limit = selection.limit and selection.limit - removed
@@ -204,7 +206,7 @@ def rescore(
         yield from key.create()
         key.stamp_after(key.stamp)
         written[entry := entry_of(name, value)] = None
-        yield from write_all([key.writing(entry, b"", key.stamp)])
+        yield from _write(key, {entry: b""}, key.stamp)  # Paxos cannot store it with the member.
         return Update(value, NEVER)
 
     if not (yield from key.rewrite(name, plan, versions.append)):
@@ -215,13 +217,12 @@ def rescore(
     if before is not None:
         written[Scored(before, member).entry] = None
     if after is None:
-        yield from _finish([key.writing(each, None, stamp) for each in written])
+        yield from _delete_stale(key, written, stamp)
         return before, after
     del written[entry := Scored(after, member).entry]
-    with after_write("the member was stored, but its index entry is not confirmed"):
-        further = yield from _write_and_read_bounds(key, {entry: b""}, stamp, [entry], written)
-    announce(key.session, key.key)
-    yield from _finish(further)
+    with after_write(key.session, "the member was stored, but its index entry is not confirmed"):
+        yield from _write(key, {entry: b"", **written}, stamp)
+    yield from _after_adding(key, (yield from _read_bounds(key)), [entry])
     return before, after
 
 
@@ -240,65 +241,63 @@ def finish_earlier_rescore(
     if value is None:
         return True, None
     entry = entry_of(name, value)  # That attempt may have ended before it stamped the entry.
-    yield from _finish((yield from _write_and_read_bounds(key, {entry: b""}, version, [entry])))
-    announce(key.session, key.key)
+    yield from _write(key, {entry: b""}, version)
+    yield from _after_adding(key, (yield from _read_bounds(key)), [entry])
     return True, score_in(value)
 
 
 def after_removal(key: TypedKey, removed: int, last: bytes, *, is_from_top: bool) -> Steps[None]:
     """Tidy up after members were removed. `last` is the index entry of the innermost one."""
     yield from key.after_removal()
-    if is_narrowing_due(key, removed):
-        with suppress(CommandError):  # The removal has succeeded, and bounds only save time.
-            yield from as_node(narrow(key, last, is_from_top=is_from_top))
+    if not is_narrowing_due(key, removed):
+        return
+    narrowing = _narrow(key, last, is_from_top=is_from_top)
+    buffer = buffer_of(key.session)
+    if buffer is not None and buffer.decides(key.session.keyspace):
+        yield from narrowing
+    else:  # Each of its steps must be stored before the next.
+        yield from after_commit(key.session, narrowing)
 
 
-def _write_in_order(
-    key: TypedKey, new: Iterable[bytes], values: Mapping[bytes, bytes], stamp: int,
-    entries: list[bytes],
-) -> Steps[list[Request]]:  # fmt: skip
-    """Write the `new` index entries, and then do as `_write_and_read_bounds`."""
-    yield from write_all([key.writing(each, b"", stamp) for each in new])
-    return (yield from _write_and_read_bounds(key, values, stamp, entries))
+def _narrow(key: TypedKey, last: bytes, *, is_from_top: bool) -> Steps[None]:
+    with suppress(CommandError):  # The removal has succeeded, and bounds only save time.
+        yield from as_node(narrow(key, last, is_from_top=is_from_top))
 
 
-def _write_and_read_bounds(
-    key: TypedKey, values: Mapping[bytes, bytes], stamp: int, entries: list[bytes],
-    stale: Iterable[bytes] = (),
-) -> Steps[list[Request]]:  # fmt: skip
-    """Store entries, and return the write that deletes the bounds if they exclude `entries`.
-
-    The `stale` index entries are deleted in the same step, as by `_finish`.
-    """
-    writes = [key.writing(name, value, stamp) for name, value in values.items()]
-    deletes = [key.writing(each, None, stamp) for each in stale]
-    # The caller has opened the key for writing, but need not have the right to read it.
-    step = _try([*writes, *deletes, *key.reads([BOUNDS])])
-    responses = yield from for_writer(key.session, (key.key,), step)
-    results, bounds = responses[: len(writes)], responses[-1]
-    if failures := [each for each in results if type(each) is Failure]:
-        error = error_of(max(failures, key=lambda failure: failure.outcome))
-        if len(failures) == len(results):
-            raise error
-        raise CommandError(f"not all members are confirmed: {error}", "UNCERTAIN")
-    if type(bounds) is Failure:
-        return [key.writing(BOUNDS, None, stamp)]
-    return widening(key, bounds, entries)
+def _write(key: TypedKey, changes: Mapping[bytes, bytes | None], stamp: int) -> Steps[Any]:
+    return write_all([key.writing(name, value, stamp) for name, value in changes.items()])
 
 
-def _delete(key: TypedKey, names: list[bytes], entries: list[bytes]) -> Steps[None]:
-    stamp = key.stamp
-    yield from write_all([key.writing(each, None, stamp) for each in names])
-    yield from _finish([key.writing(each, None, stamp) for each in entries])
-
-
-def _finish(deletes: list[Request]) -> Steps[None]:
+def _delete_stale(key: TypedKey, entries: Iterable[bytes], stamp: int) -> Steps[None]:
     """Delete what a change has made obsolete. The change has taken effect even if this fails."""
-    if deletes:
-        yield deletes
+    with suppress(CommandError):
+        yield from _write(key, dict.fromkeys(entries), stamp)
 
 
-def _try(requests: list[Request]) -> Steps[list[Any]]:
-    """Run requests, and return their results or failures."""
-    responses: list[Any] = yield requests
-    return responses
+def _after_adding(key: TypedKey, bounds: Member | None, entries: list[bytes]) -> Steps[None]:
+    """Delete the bounds if they exclude new index entries, and wake the commands that wait."""
+    session = key.session
+    yield from _widen(key, bounds, entries)
+    if buffer_of(session) is not None and not (
+        isolates(session.host, session.keyspace) and has_majority(session)
+    ):
+        yield from after_commit(session, _widen_again(key, entries))
+    announce(session, key.key)
+
+
+def _widen_again(key: TypedKey, entries: list[bytes]) -> Steps[None]:
+    """Look at the bounds once the entries are stored, because no latch has kept them unchanged."""
+    yield from _widen(key, (yield from _read_bounds(key)), entries)
+
+
+def _widen(key: TypedKey, bounds: Member | None, entries: list[bytes]) -> Steps[None]:
+    if bounds is not None and not covers(bounds, entries):
+        yield from _delete_stale(key, [BOUNDS], bounds.timestamp + 2)
+
+
+def _read_bounds(key: TypedKey) -> Steps[Member | None]:
+    try:
+        return (yield from key.get([BOUNDS]))[0]
+    except CommandError:
+        yield from _delete_stale(key, [BOUNDS], key.stamp)
+        return None

@@ -1,0 +1,66 @@
+"""Gives a transaction or a script its buffer, and decides when it must store nothing.
+
+Invariants:
+
+- A run whose write has failed in the store ends there. Otherwise its commit would lack that write.
+- A long script whose client has gone is stopped. That client may be repeating it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Final, TypeVar
+
+from kvnode.redis.isolation.locks import run_locked
+from kvnode.redis.procedures.steps import Steps
+from kvnode.redis.protocol.replies import CommandError, Reply
+from kvnode.redis.state.session import Session
+from kvnode.redis.values.buffer import WriteBuffer, buffer_of, buffered, is_upgraded
+from kvnode.redis.values.leases import Name
+from kvnode.runtime.clock import now_us
+
+T = TypeVar("T")
+
+LONG_SCRIPT_MS = 1_000
+"""A script is stopped if its client has gone, and it has run or waited for this long."""
+
+NOT_APPLIED: Final = ("NOREPLICAS", "TRYAGAIN")
+"""The codes after which a client may repeat a command, because it has had no effect."""
+
+
+def run_buffered(
+    session: Session, names: Iterable[Name], attempt: Callable[[], Steps[T]], *, uses_reads: bool
+) -> Steps[T]:
+    """Return the result of a run's last attempt, after storing its writes.
+
+    Args:
+        session: The run's session, which has taken its latches.
+        names: The keys that a script declares, or that a transaction watches and writes.
+        attempt: Runs the commands.
+        uses_reads: As in `WriteBuffer`.
+
+    Raises:
+        CommandError: The attempt raised it or the commit failed.
+    """
+    steps = buffered(partial(WriteBuffer, session, is_run=True, uses_reads=uses_reads), attempt)
+    if session.latches.needs_majority and not is_upgraded(session.host):
+        return run_locked(session, names, steps)
+    return steps
+
+
+def require_complete(session: Session, reply: Reply, *, is_write: bool) -> None:
+    """Raise CommandError if a run must end after a command that has had this reply."""
+    if (buffer := buffer_of(session)) is None:
+        return
+    if buffer.failure is not None:
+        raise buffer.failure
+    is_transient = isinstance(reply, CommandError) and reply.code in (*NOT_APPLIED, "UNCERTAIN")
+    if isinstance(reply, CommandError) and is_transient and is_write and not buffer.has_stored:
+        raise reply
+
+
+def require_client(session: Session) -> None:
+    """Raise CommandError if a script is long, and nobody waits for its reply."""
+    if session.client.has_gone and now_us() - session.latches.began_us > 1_000 * LONG_SCRIPT_MS:
+        raise CommandError("the script was stopped: its client has gone")
