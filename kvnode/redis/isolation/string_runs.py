@@ -22,6 +22,7 @@ from kvnode.redis.execution.table import Command
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
+from kvnode.redis.values.access import for_writer
 from kvnode.redis.values.buffer import WriteBuffer, after_commit
 from kvnode.redis.values.rewrites import Target, read_latest, rewrite_record
 from kvnode.redis.values.stored import Update
@@ -63,7 +64,6 @@ class StringBuffer(WriteBuffer):
     def __init__(self, session: Session, key: bytes, seen: Decision | None) -> None:
         super().__init__(session, is_run=True)
         self.key, self.seen, self._address = key, seen, (session.keyspace, b"", key)
-        self._generation = 0
         if seen is not None:
             self._fill(seen)
 
@@ -74,7 +74,8 @@ class StringBuffer(WriteBuffer):
             CommandError: The read failed.
         """
         if self.seen is None:
-            seen = yield from read_latest(self.session, Target(self.key))
+            read = read_latest(self.session, Target(self.key))
+            seen = yield from for_writer(self.session, [self.key], read)
             if type_in(seen.value) is not None:
                 return False
             self.seen = self._fill(seen)
@@ -147,7 +148,8 @@ def run_on_string(
         return buffer.update()
 
     if buffer.seen is not None:
-        yield from rewrite_record(session, Target(key), plan, seen=buffer.seen)
+        commit = rewrite_record(session, Target(key), plan, seen=buffer.seen)
+        yield from for_writer(session, [key], commit)
         yield from buffer.discard_parts()
     for steps in buffer.after_commit:
         yield from after_commit(session, steps)

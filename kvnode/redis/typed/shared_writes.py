@@ -23,7 +23,7 @@ from kvnode.redis.state.session import Session
 from kvnode.redis.state.shared_calls import ALONE, Alone, Share, next_pass
 from kvnode.redis.state.terms import Attempt
 from kvnode.redis.typed.keys import MEMBERS_PER_STEP, Attempts
-from kvnode.redis.values.buffer import store_now
+from kvnode.redis.values.buffer import buffer_of, store_now
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -44,7 +44,8 @@ def write_shared(
         CommandError: `write` raised it.
     """
     part = changes, session.terms.attempt
-    if not session.may_share_calls or len(changes) >= MEMBERS_PER_STEP:
+    has_other_writes = (buffer := buffer_of(session)) is not None and buffer.writes
+    if has_other_writes or not session.may_share_calls or len(changes) >= MEMBERS_PER_STEP:
         return (yield from write(changes, _attempts_of([part])))
     name = session.sharing_group, kind
     share: Share[_Part[T], list[R]]

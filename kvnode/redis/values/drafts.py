@@ -17,6 +17,7 @@ from kvnode.core.messages.events import ErrorCode, Failure, GetResult, Outcome
 from kvnode.core.requests.quorum.typed_results import NO_DETAIL, typed_result
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version
 from kvnode.core.versions.hlc import LOGICAL_BITS, Timestamp
+from kvnode.core.versions.types.counter import COUNTER
 from kvnode.core.versions.types.table import TYPES, type_of, visible
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.join import Join
@@ -222,7 +223,12 @@ class Draft:
             host.counter_writers.forget(name)
         self._writer.waiting.append((operation.amount, None))
         pending = self._writer.next_write(host.wall_ms(), os.urandom, host.limits.max_skew_ms)
-        assert pending is not None
+        assert pending is not None and self._record is not None
+        writer, number = int.from_bytes(pending.write_id[:8]), int.from_bytes(pending.write_id[8:])
+        known = COUNTER.state_of(self._record.versions).totals.of.get(writer)
+        if number > 1 and (known is None or known.number != number - 1):
+            # The record lacks the previous total, so this one would show those increments again.
+            pending = self._writer.reissue(host.wall_ms(), os.urandom)
         total = Increment(pending.value, operation.expires_ms)
         return write._replace(operation=total, write_id=pending.write_id)
 

@@ -6,9 +6,10 @@ import pytest
 
 from kvnode.core.requests.latches.requester import PART_LATCHES_MAX
 from kvnode.redis.execution.latch_modes import LATCHED_MEMBERS_MAX
-from kvnode.redis.isolation import scripts
 from kvnode.redis.values import latching
+from kvnode.runtime.clients.requests import Read
 from tests.unit.redis.builders import hold, on_a_node
+from tests.unit.runtime.builders import until
 
 MANY_MEMBERS = " ".join(map(str, range(LATCHED_MEMBERS_MAX + 1)))
 MANY_KEYS = " ".join(map(str, range(PART_LATCHES_MAX)))
@@ -100,7 +101,7 @@ async def test_each_waiting_command_has_its_own_timeout(site, monkeypatch):
 @pytest.mark.slow
 def test_scripts_that_compete_for_undeclared_keys_start_again_and_lose_no_update(monkeypatch):
     monkeypatch.setattr(latching, "LATE_WAIT_MS", 1)
-    monkeypatch.setattr(scripts, "_RESTART_AFTER_MS", 1)
+    monkeypatch.setattr(latching, "_RESTART_AFTER_MS", 1)
     script = """
         local count = (redis.call('get', ARGV[1]) or redis.call('get', ARGV[2]) or 0) + 1
         redis.call('mset', 'a', count, 'b', count)
@@ -115,17 +116,29 @@ def test_scripts_that_compete_for_undeclared_keys_start_again_and_lose_no_update
     on_a_node(test, script_workers=3, timeout_ms=60_000)
 
 
-def test_script_that_has_written_goes_on_without_the_latch_of_a_busy_undeclared_key(monkeypatch):
+@pytest.mark.parametrize("in_transaction", [False, True])
+async def test_script_that_has_written_waits_for_a_busy_undeclared_key_and_counts_once(
+    site, in_transaction
+):
+    held, source = hold(site, "DEL k"), "redis.call('incr', 'j') return redis.call('incr', 'k')"
+    script = ("EVAL", source, 1, "declared")
+    commands = ["MULTI", "INCR j", script, "EXEC"] if in_transaction else [script]
+    running = asyncio.ensure_future(site.connect().pipeline(*commands))
+    await until(lambda: any(len(each.wanted["default"]) == 3 for each in site.node.latches.holds))
+    assert (await site.execute(Read("default", b"j"))).value is None
+    site.node.latches.release(held)
+    assert (await running)[-1] == ([1, 1] if in_transaction else 1)
+    assert await site.connect()("MGET", "j", "k") == [b"2" if in_transaction else b"1", b"1"]
+    assert site.node.latches.table.is_empty
+
+
+async def test_script_that_has_stored_a_write_never_goes_on_without_a_latch(site, monkeypatch):
     monkeypatch.setattr(latching, "LATE_WAIT_MS", 1)
-
-    async def test(site):
-        held, script = hold(site, "DEL k"), "redis.call('incr', 'j') return redis.call('incr', 'k')"
-        assert await site.connect()("EVAL", script, 1, "declared") == 1
-        assert site.redis.host.totals.skipped_latches == 1
-        site.node.latches.release(held)
-        assert site.node.latches.table.is_empty
-
-    on_a_node(test)
+    held, source = hold(site, "DEL k"), "redis.call('xadd', 's', '*', 1, 1) redis.call('incr', 'k')"
+    assert (await site.connect()("EVAL", source, 1, "s")).code == "UNCERTAIN"
+    site.node.latches.release(held)
+    assert await site.connect().pipeline("XLEN s", "GET k") == [1, None]
+    assert site.node.latches.table.is_empty
 
 
 async def test_undeclared_key_is_granted_before_a_command_that_waits_for_the_script(site):
@@ -135,4 +148,3 @@ async def test_undeclared_key_is_granted_before_a_command_that_waits_for_the_scr
     reader = await start(site, "MGET declared k")
     site.node.latches.release(held)
     assert (await script, await reader) == ([1], [[None, b"1"]])
-    assert site.redis.host.totals.skipped_latches == 0

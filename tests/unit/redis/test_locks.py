@@ -1,20 +1,22 @@
-"""The locks of scripts and watched transactions, and the rights that these need."""
+"""The locks that runs take beside a member of 0.8.0, and the rights that runs need."""
 
 import asyncio
 
 import pytest
 
+from kvnode.core.ring.features import PeerLevels
 from kvnode.redis.isolation import locks
-from kvnode.redis.isolation.scripts import run_script
-from kvnode.redis.procedures.steps import wait
-from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import node_session
 from kvnode.redis.values import leases
-from kvnode.redis.values.latching import release_latches
 from kvnode.redis.values.leases import Name
 from tests.unit.redis.builders import INCREMENT, PATIENT, fails, on_a_node
 from tests.unit.redis.users import READ, WRITE, as_user
 from tests.unit.runtime.builders import until
+
+
+@pytest.fixture(autouse=True)
+def old_member(monkeypatch):
+    monkeypatch.setattr(PeerLevels, "supports", lambda *_: False)
 
 
 def take(site, *keys):
@@ -63,38 +65,25 @@ def test_exec_locks_the_keys_that_it_writes(monkeypatch):
     on_a_node(test, **PATIENT)
 
 
-@pytest.mark.parametrize("is_lost", [False, True])
 @pytest.mark.site(**PATIENT)
-async def test_a_long_run_renews_its_locks_and_stops_if_one_is_lost(site, is_lost):
-    def body(calls):
-        yield from calls.run([b"SET", b"a", b"1"])
-        held = calls._locks._held
-        held[0] = held[0]._replace(ends_us=0)
-        if is_lost:
-            yield from leases.release(held[0])
-        yield from calls.run([b"SET", b"b", b"1"])
-        return (yield from wait(take(site, b"a", b"b")))
+async def test_a_run_takes_no_lock_once_all_members_are_upgraded(site, monkeypatch):
+    await take(site, b"a", b"b")
+    monkeypatch.setattr(PeerLevels, "supports", lambda *_: True)
+    assert await site.connect()("EVAL", INCREMENT, 2, "a", "b") == 1
 
-    session = node_session(site.redis.host, "default")
-    run = site.run_steps(run_script(session, [b"a", b"b"], body))
-    if is_lost:
-        with pytest.raises(CommandError, match=r"^UNCERTAIN.*could not be renewed"):
-            await run
-    else:
-        assert all(isinstance(holder, int) for holder in await run)
-    release_latches(session)
-    assert await site.connect()("EXISTS", "b") == (not is_lost)
+
+@pytest.mark.site(**PATIENT)
+async def test_a_run_whose_lock_has_ended_is_uncertain(site, monkeypatch):
+    acquire = locks.Locks.acquire
+
+    def acquire_and_lose(self, *arguments):
+        yield from acquire(self, *arguments)
+        self._held[0] = self._held[0]._replace(ends_us=0)
+        yield from leases.release(self._held[0])
+
+    monkeypatch.setattr(locks.Locks, "acquire", acquire_and_lose)
+    assert (await site.connect()("EVAL", INCREMENT, 2, "a", "b")).code == "UNCERTAIN"
     assert all(isinstance(each, leases.Lease) for each in await take(site, b"a", b"b"))
-
-
-@pytest.mark.site(**PATIENT)
-async def test_too_many_keys_are_refused_and_a_late_failure_does_not_invite_a_retry(site):
-    redis, count = site.connect(), locks.LOCKS_MAX + 1
-    assert fails(await redis("EVAL", "return 1", count, *range(count)), "at most 1,024 keys")
-    assert await redis("EVAL", INCREMENT, 40, *range(40)) == 1
-    failure = "return redis.error_reply('TRYAGAIN later')"
-    assert (await redis("EVAL", failure, 0)).code == "TRYAGAIN"
-    assert (await redis("EVAL", f"redis.call('incr', 'k') {failure}", 0)).code == "UNCERTAIN"
 
 
 def test_a_script_has_the_rights_and_the_cache_of_its_caller():

@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from kvnode.redis.isolation import scripts
+from kvnode.core.ring.features import PeerLevels
+from kvnode.redis.isolation import runs, scripts
 from kvnode.redis.lua import workers
 from kvnode.redis.procedures.steps import sleep
 from kvnode.redis.typed.keys import TypedKey
@@ -51,8 +52,8 @@ async def test_an_endless_loop_of_commands_ends_and_lets_other_scripts_run(site,
     await until(lambda: site.redis.host.workers.busy)
     assert await site.connect()("EVAL", "return redis.call('incr', KEYS[1])", 1, "other") == 1
     assert not endless.done()
-    assert fails(await endless, "UNCERTAIN", "10 times script_ms")
-    assert await site.connect()("EVAL", "return redis.call('hlen', KEYS[1])", 1, "k") == 1
+    assert fails(await endless, "ERR", "10 times script_ms")
+    assert await site.connect()("EVAL", "return redis.call('hlen', KEYS[1])", 1, "k") == 0
 
 
 @pytest.mark.parametrize(
@@ -67,6 +68,7 @@ async def test_an_endless_loop_of_commands_ends_and_lets_other_scripts_run(site,
 async def test_a_run_keeps_its_locks_during_a_command_that_outlasts_them(
     site, monkeypatch, commands
 ):
+    monkeypatch.setattr(PeerLevels, "supports", lambda *_: False)
     monkeypatch.setattr(leases, "lease_ms", lambda _: 1_500)
     delay(monkeypatch, TypedKey, "write", 2)
     assert (await site.connect().pipeline(*commands))[-1] == [1]
@@ -96,8 +98,9 @@ async def test_an_item_is_in_one_place_after_the_client_of_its_script_has_given_
     redis, caller = site.connect(), site.connect()
     await redis("RPUSH", "k", "a")
     delay(monkeypatch, scripts, "run_alone", 0.05)
+    monkeypatch.setattr(runs, "LONG_SCRIPT_MS", 60_000)
     caller.send(packed("EVAL", f"local item = redis.call('lpop', 'k') {use} return item", 0))
-    await until(lambda: any(each.has_written for each in site.redis.host.workers.busy))
+    await until(lambda: site.redis.host.workers.busy)
     caller.close()
     await until(lambda: site.redis.is_idle)
     assert await redis.pipeline("LRANGE k 0 -1", "SMEMBERS s") == left
@@ -115,5 +118,5 @@ async def test_a_long_push_is_not_refused_as_late(site, monkeypatch):
 async def test_a_script_that_begins_with_a_typed_command_makes_no_conditional_read(
     site, monkeypatch
 ):
-    monkeypatch.delattr("kvnode.redis.isolation.buffer.read_latest")
+    monkeypatch.delattr("kvnode.redis.isolation.string_runs.read_latest")
     assert await site.connect()("EVAL", "return redis.call('hset', KEYS[1], 1, 1)", 1, "k") == 1

@@ -11,7 +11,7 @@ from kvnode.core.keys import encode_key, is_plain, partition_of_key
 from kvnode.core.messages.scans import ScanDetail
 from kvnode.core.ring.topology import Keyspace, Resolve
 from kvnode.core.writes.put import Put
-from kvnode.redis.values import leases, rewrites
+from kvnode.redis.values import commits, leases, rewrites
 from kvnode.runtime.clients.requests import ConditionalCall, Read, ScanRequest, Write
 from kvproto.formats.conditional import Action, ConditionalRequest
 from kvproto.formats.parts import is_card_key
@@ -133,14 +133,16 @@ async def test_a_holder_that_outlives_its_lease_is_no_winner_and_does_not_undo_t
 
 async def test_a_write_that_too_few_replicas_confirm_is_uncertain(site, monkeypatch):
     async def add_replicas():
-        execute = rewrites.execute
+        reach_majorities = commits._reach_majorities
 
-        def with_other_replicas(request):
-            monkeypatch.undo()
-            return execute(request)
+        def with_other_replicas(session, writes, results):
+            with monkeypatch.context() as patch:
+                patch.setattr(type(site.node.topology), "current_replicas", lambda *_: (1, 2, 3))
+                weak = [each._replace(is_weak=True) for each in results]
+                first = next(steps := reach_majorities(session, writes, weak))
+            steps.send((yield first))
 
-        monkeypatch.setattr(rewrites, "execute", with_other_replicas)
-        monkeypatch.setattr(type(site.node.topology), "current_replicas", lambda *_: (1, 2, 3))
+        monkeypatch.setattr(commits, "_reach_majorities", with_other_replicas)
 
     redis = site.connect()
     await redis("INCR k")

@@ -92,11 +92,11 @@ async def test_other_clients_are_served_during_a_slow_script_and_killing_it_undo
 
 
 @pytest.mark.site(**PATIENT)
-async def test_a_locked_script_that_has_written_cannot_be_killed_and_ends_as_uncertain(site):
+async def test_a_script_that_has_stored_a_write_cannot_be_killed_and_ends_as_uncertain(site):
     redis, busy = site.connect(), site.redis.host.workers.busy
-    script = "redis.call('set', KEYS[1], 1) while true do end"
-    slow = asyncio.ensure_future(site.connect()("EVAL", script, 2, "a", "b"))
-    await until(lambda: busy and busy[0].has_written)
+    script = "redis.call('set', ARGV[1], 1, 'nx') while true do end"
+    slow = asyncio.ensure_future(site.connect()("EVAL", script, 0, "a", "b"))
+    await until(lambda: busy and busy[0].has_stored())
     assert fails(await kill_when_busy(redis), "UNKILLABLE")
     busy[0]._process.kill()
     assert fails(await slow, "UNCERTAIN", "interpreter ended")

@@ -104,8 +104,9 @@ async def test_watchers_of_a_contended_key_take_turns(site, monkeypatch):
     assert sum(conflicts) < 10
 
 
-def test_a_change_of_a_large_key_is_found_at_either_end_and_where_it_was_read(monkeypatch):
-    monkeypatch.setattr(key_states, "COMPARED_MEMBERS", 2)
+def test_a_change_of_any_member_is_found_without_a_summary(monkeypatch):
+    monkeypatch.setattr(key_states, "FIRST_PAGE", 1)
+    monkeypatch.setattr(key_states, "PAGE_KEYS", 2)
     monkeypatch.setattr(key_states, "PLACES", {})  # There are no summaries.
 
     async def test(site):
@@ -114,7 +115,7 @@ def test_a_change_of_a_large_key_is_found_at_either_end_and_where_it_was_read(mo
             await redis.pipeline("SADD k a b c d e f", "WATCH k")
             await site.connect()("SREM", "k", member)
             found += await commit(redis, "PING") is None
-        assert found == 4
+        assert found == 6
         for member in "abcdef":
             await redis.pipeline("SADD k a b c d e f", "WATCH k", f"SISMEMBER k {member}")
             await site.connect()("SREM", "k", member)
