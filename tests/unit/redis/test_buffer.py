@@ -235,13 +235,7 @@ async def test_a_script_that_is_killed_inside_a_transaction_takes_the_transactio
     redis, busy = site.connect(), site.redis.host.workers.busy
     endless = ("EVAL", "redis.call('sadd', 's', 1) redis.call('incr', 'n') while true do end", 0)
     running = asyncio.ensure_future(redis.pipeline("MULTI", "SET k v", endless, "EXEC"))
-    await until(
-        lambda: (
-            busy
-            and dict(site.redis.host.stats).get("INCR")
-            and dict(site.redis.host.stats)["INCR"].calls
-        )
-    )
+    await until(lambda: dict(site.redis.host.stats)["incr"].calls)
     busy[0].stop("a test has stopped it")
     assert fails((await running)[-1], "ERR")
     assert await redis("EXISTS", "k", "s", "n") == 0
