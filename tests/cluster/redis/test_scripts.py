@@ -130,7 +130,8 @@ def test_an_endless_script_ends_with_its_node(survivors):
     with RespClient(survivors.local.addresses[0]) as client:
         assert client("EVAL", "return 1", 0) == 1
         assert workers()
-        client.socket.sendall(packed("EVAL", "redis.call('set', 'began', 1) while 1 do end", 0))
+        endless = "redis.call('set', 'began', 1, 'nx') while 1 do end"  # That write cannot wait.
+        client.socket.sendall(packed("EVAL", endless, 0))
         with RespClient(survivors.local.addresses[1]) as other:
             until(lambda: other("GET", "began") == b"1")
         survivors.kill(name)
