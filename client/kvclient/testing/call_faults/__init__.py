@@ -5,7 +5,7 @@
 - `calls` and `callers` recognise the same call, and the same thread or task, in different rounds.
 - `blocks` holds the state of a running `with fault:` block.
 - `interceptor` and `async_interceptor` implement the client's hook (kvclient._calls.call_hook).
-  `requests` gives a request its outcome.
+  `requests` gives a request its outcome, and `tears` finds the part of a command that can remain.
 - `crashes` ends a block as if its process had been killed.
 - `scheduler` runs the calls in a chosen order, and `activity` detects when all callers wait.
   `uncontrolled` notices the callers that it cannot order.

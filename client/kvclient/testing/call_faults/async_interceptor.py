@@ -25,7 +25,7 @@ from kvclient._calls.call_hook import (
     OperationsCall,
     WorkCall,
 )
-from kvclient.testing.call_faults import callers, increments, requests
+from kvclient.testing.call_faults import callers, increments, requests, tears
 from kvclient.testing.call_faults.activity import current_runner
 from kvclient.testing.call_faults.blocks import Block, StuckLock
 from kvclient.testing.call_faults.callers import Caller
@@ -66,7 +66,7 @@ class AsyncInterceptor:
         self._block.activity.ignore(current_runner())
         if self._block.uncontrolled is not None:
             self._block.uncontrolled.note_outsider(call, site)
-        outcome = self._decide(call, site)
+        outcome = await self._decide(call, site)
         return await self._send(call, send, None if outcome in CRASHES else outcome)
 
     async def _covers(self, call: ClientCall) -> bool:
@@ -76,8 +76,10 @@ class AsyncInterceptor:
         timeout_s = validation.timeout_seconds(call.timeout, connection.timeout_s)
         return self._script.covers(await connection._run(requests.cluster_id, timeout_s))
 
-    def _decide(self, call: ClientCall, site: Site) -> Outcome | None:
-        outcomes = requests.outcomes_of(call)
+    async def _decide(self, call: ClientCall, site: Site) -> Outcome | None:
+        # Only the first round's outcomes are planned, so the others need not look for a tear.
+        can_tear = self._script.planned is None and await _can_tear(call)
+        outcomes = requests.outcomes_of(call, can_tear=can_tear)
         if site.method == "modify" and call.kind is CallKind.WRITE:
             outcomes += UNRESOLVED
         if outcomes and (outcome := self._script.decide(site, call.keys, outcomes)):
@@ -114,7 +116,7 @@ class AsyncInterceptor:
             block.require_alive(call, caller, site)
             if isinstance(call, LeaseCall):
                 block.leases.append(call.lease)
-            outcome = self._decide(call, site)
+            outcome = await self._decide(call, site)
             try:
                 if outcome not in CRASHES:
                     return await self._send(call, send, outcome)
@@ -147,6 +149,17 @@ class AsyncInterceptor:
                 fail = partial(requests.fail_operation, operation, call.session, each, script)
                 await call.connection._run(fail, call.connection.timeout_s)
         return None
+
+
+async def _can_tear(call: ClientCall) -> bool:
+    """Return whether a call has a single write, which a node stores in several steps."""
+    if not isinstance(call, WorkCall) or call.kind is not CallKind.WRITE:
+        return False
+    if (pipeline := requests.pipeline_of(call.work)) is None:
+        return False
+    connection: AsyncConnection = call.connection
+    timeout_s = validation.timeout_seconds(call.timeout, connection.timeout_s)
+    return await connection._run(partial(tears.first_step, pipeline), timeout_s) is not None
 
 
 def _require_alive(call: ClientCall) -> Site | None:

@@ -15,8 +15,8 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from kvclient._calls.call_hook import ClientCall, OperationsCall, WorkCall
-from kvclient._calls.pipeline import Pipeline
 from kvclient._routing.increments import Increment
+from kvclient.testing.call_faults.requests import pipeline_of
 
 _SIGNS = {b"INCR": 1, b"INCRBY": 1, b"HINCRBY": 1, b"DECR": -1, b"DECRBY": -1}
 
@@ -38,8 +38,7 @@ def counts_of(call: ClientCall, result: Any) -> Iterator[Count]:
                 counter, after = (each.keyspace, each.key), int(each.shown)
                 yield Count(counter, after - each.by, after, partial(_show, each))
     elif isinstance(call, WorkCall):
-        pipeline = getattr(call.work, "__self__", None)
-        if not isinstance(pipeline, Pipeline):
+        if (pipeline := pipeline_of(call.work)) is None:
             return
         for place, command in enumerate(pipeline.request.commands):
             name, *words = command.arguments

@@ -27,7 +27,7 @@ from kvclient._calls.call_hook import (
     WorkCall,
 )
 from kvclient._calls.connection import Connection
-from kvclient.testing.call_faults import callers, increments, requests
+from kvclient.testing.call_faults import callers, increments, requests, tears
 from kvclient.testing.call_faults.activity import current_runner
 from kvclient.testing.call_faults.blocks import Block, StuckLock
 from kvclient.testing.call_faults.callers import Caller
@@ -79,7 +79,9 @@ class Interceptor:
         return self._script.covers(connection._run(requests.cluster_id, timeout_s))
 
     def _decide(self, call: ClientCall, site: Site) -> Outcome | None:
-        outcomes = requests.outcomes_of(call)
+        # Only the first round's outcomes are planned, so the others need not look for a tear.
+        can_tear = self._script.planned is None and _can_tear(call)
+        outcomes = requests.outcomes_of(call, can_tear=can_tear)
         if site.method == "modify" and call.kind is CallKind.WRITE:
             outcomes += UNRESOLVED
         if outcomes and (outcome := self._script.decide(site, call.keys, outcomes)):
@@ -145,6 +147,17 @@ class Interceptor:
                 fail = partial(requests.fail_operation, operation, call.session, each, script)
                 call.connection._run(fail, call.connection.timeout_s)
         return None
+
+
+def _can_tear(call: ClientCall) -> bool:
+    """Return whether a call has a single write, which a node stores in several steps."""
+    if not isinstance(call, WorkCall) or call.kind is not CallKind.WRITE:
+        return False
+    if (pipeline := requests.pipeline_of(call.work)) is None:
+        return False
+    connection: Connection = call.connection
+    timeout_s = validation.timeout_seconds(call.timeout, connection.timeout_s)
+    return connection._run(partial(tears.first_step, pipeline), timeout_s) is not None
 
 
 def _require_alive(call: ClientCall) -> Site | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import IntEnum, StrEnum
 
 
@@ -15,6 +16,7 @@ class Outcome(StrEnum):
     APPLIED_LATE = "uncertain and applied at the end of the block"
     APPLIED_UNRESOLVED = "uncertain until the timeout, and applied"
     NEVER_APPLIED_UNRESOLVED = "uncertain until the timeout, and never applied"
+    PARTLY_APPLIED = "uncertain and partly applied"
     FIRST_REFUSED = "partly failed: the first item is refused"
     LAST_NEVER_APPLIED = "partly failed: the last item is uncertain and never applied"
     INTERRUPTED = "partly failed: the scan is refused after one item"
@@ -30,13 +32,17 @@ class Outcome(StrEnum):
         what = "the request was refused" if self in REFUSALS else "no response arrived"
         return f"{what} (injected by each_fault)"
 
-    def of_items(self, count: int) -> list[Outcome | None]:
-        """Return the outcome of each item of a batch, with None for an item that succeeds."""
-        others = [None] * (count - 1)
+    def of_items(self, count: int, writes: Sequence[int] = ()) -> list[Outcome | None]:
+        """Return the outcome of each item of a batch, with None for an item that succeeds.
+
+        `writes` has the places of a pipeline's writes. If there are several, a partial failure
+        hits one of them, so that the reads around them cannot prevent a tear.
+        """
+        places = writes if len(writes) > 1 else range(count)
         if self is Outcome.FIRST_REFUSED:
-            return [Outcome.REFUSED, *others]
+            return [Outcome.REFUSED if at == places[0] else None for at in range(count)]
         if self is Outcome.LAST_NEVER_APPLIED:
-            return [*others, Outcome.NEVER_APPLIED]
+            return [Outcome.NEVER_APPLIED if at == places[-1] else None for at in range(count)]
         return [self] * count
 
 

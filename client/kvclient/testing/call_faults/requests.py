@@ -26,6 +26,7 @@ from kvclient._routing.retry import Code, Refusal, error_at_deadline
 from kvclient._sessions.session import Session
 from kvclient._transport.cluster_connection import ClusterConnection
 from kvclient.errors import KVError, Timeout, Unavailable, Uncertain
+from kvclient.testing.call_faults import tears
 from kvclient.testing.call_faults.calls import READS
 from kvclient.testing.call_faults.outcomes import (
     REFUSALS,
@@ -46,7 +47,7 @@ async def cluster_id(cluster: ClusterConnection, _timeout_s: float) -> object:
     return cluster.topology.cluster_id
 
 
-def outcomes_of(call: ClientCall) -> list[Outcome]:
+def outcomes_of(call: ClientCall, *, can_tear: bool = False) -> list[Outcome]:
     """Return the ways in which a call can fail, and the crashes that can precede its end."""
     is_batch = False
     match call:
@@ -64,6 +65,7 @@ def outcomes_of(call: ClientCall) -> list[Outcome]:
         case _:
             assert isinstance(call, WorkCall)
             *_, outcomes = describe(call.work)
+            outcomes += [Outcome.PARTLY_APPLIED] * can_tear
     if call.kind in READS:
         return outcomes
     return [*outcomes, Outcome.CRASH_BEFORE, *[Outcome.CRASH_MIDWAY] * is_batch]
@@ -71,21 +73,24 @@ def outcomes_of(call: ClientCall) -> list[Outcome]:
 
 def describe(work: object) -> tuple[str, list[bytes], list[Outcome]]:
     """Return the kind of request that a connection's `call` sends, its keys and its outcomes."""
-    if isinstance(pipeline := getattr(work, "__self__", None), Pipeline):
-        commands = [each.arguments for each in pipeline.request.commands]
-        is_write = not all(pipeline.is_read)
-        is_batch = len(commands) > 1 and all(each[0].upper() != b"MULTI" for each in commands)
-        keys = [*dict.fromkeys(key for each in commands for key in each[1:2])]
-        outcomes = possible_outcomes(is_write=is_write, is_batch=is_batch)
-        if pipeline.call_id and any(each[0].upper() in POPS for each in commands):
+    if (pipeline := pipeline_of(work)) is not None:
+        is_write = bool(pipeline.written_keys)
+        outcomes = possible_outcomes(is_write=is_write, is_batch=len(pipeline.is_read) > 1)
+        names = (each.arguments[0].upper() for each in pipeline.request.commands)
+        if pipeline.call_id and not POPS.isdisjoint(names):
             # An item that its caller has not received is offered again.
             outcomes = [Outcome.REFUSED, Outcome.NEVER_APPLIED]
-        return "write" if is_write else "read", keys, outcomes
+        return "write" if is_write else "read", [*dict.fromkeys(pipeline.keys)], outcomes
     if (page := _page_request(work)) is not None:
         outcomes = possible_outcomes(is_write=False)
         outcomes += [Outcome.INTERRUPTED] * (page.what != pb.LIST_COUNT)
         return "scan", [page.collection or page.prefix], outcomes
     return "request", [], [Outcome.REFUSED]
+
+
+def pipeline_of(work: object) -> Pipeline | None:
+    """Return the pipeline that a connection's `call` runs, if it runs one."""
+    return owner if isinstance(owner := getattr(work, "__self__", None), Pipeline) else None
 
 
 def _page_request(work: object) -> pb.ListRequest | None:
@@ -94,7 +99,7 @@ def _page_request(work: object) -> pb.ListRequest | None:
 
 def failing(work: Work[Any], outcome: Outcome, script: Script) -> Work[Any]:
     """Return what a connection's `call` must run in place of `work`, or raise its error."""
-    if isinstance(pipeline := getattr(work, "__self__", None), Pipeline):
+    if (pipeline := pipeline_of(work)) is not None:
         return partial(_fail_pipeline, pipeline, outcome, script)
     if outcome is Outcome.INTERRUPTED and (page := deepcopy(_page_request(work))) is not None:
         page.limit = 1
@@ -152,7 +157,8 @@ async def _fail_pipeline(
     timeout_s: float,
 ) -> list[Any]:
     """Run the commands that reach the nodes, and return the reply or the error of each command."""
-    outcomes = outcome.of_items(len(pipeline.is_read))
+    writes = [place for place, is_read in enumerate(pipeline.is_read) if not is_read]
+    outcomes = outcome.of_items(len(pipeline.is_read), writes)
     replies: dict[int, Any] = {}
     call_id = pipeline.call_id
     if sent := [place for place, each in enumerate(outcomes) if each in SENT]:
@@ -162,11 +168,30 @@ async def _fail_pipeline(
         pipeline.call_id = call_id  # A move that has succeeded gives it up.
     if outcome is Outcome.APPLIED_LATE:
         script.late_writes.append(pipeline)
+    elif outcome is Outcome.PARTLY_APPLIED:
+        await _apply_first_step(pipeline, cluster, timeout_s)
     results = [
         replies[place] if each is None else error_of(each, is_write=not pipeline.is_read[place])
         for place, each in enumerate(outcomes)
     ]
     return pipeline.conclude(cluster, results)
+
+
+async def _apply_first_step(
+    pipeline: Pipeline, cluster: ClusterConnection, timeout_s: float
+) -> None:
+    """Store a part of a pipeline's only write, as an attempt that `resolve` can complete."""
+    if (step := await tears.first_step(pipeline, cluster, timeout_s)) is None:
+        return  # The key has less to remove than in the first round.
+    request = deepcopy(pipeline.request)
+    name = request.commands[pipeline.is_read.index(False)].arguments[0]
+    del request.commands[:]
+    request.commands.add(arguments=step)
+    part = Pipeline(request, repeat_writes=True)
+    if part.call_id and pipeline.call_id and step[0] == name.upper():
+        part.call_id = pipeline.call_id
+    await part.run(cluster, timeout_s)
+    pipeline._began = pipeline._began or part._began
 
 
 def _selected(pipeline: Pipeline, places: Sequence[int]) -> Pipeline:
@@ -180,7 +205,7 @@ def _selected(pipeline: Pipeline, places: Sequence[int]) -> Pipeline:
 
 def end_late_attempts(work: object, script: Script) -> None:
     """Drop the held-back attempts that a command follows, because they have ended by then."""
-    if not isinstance(later := getattr(work, "__self__", None), Pipeline):
+    if (later := pipeline_of(work)) is None:
         return
 
     def has_ended(late: Operation | Pipeline) -> bool:
