@@ -46,7 +46,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
 
         Args:
             item: The item.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
@@ -68,7 +68,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
 
         Args:
             item: The item.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
@@ -91,11 +91,11 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         keep_ttl: bool = False,
         timeout: float | None = None,
     ) -> int:
-        """Add any number of items at the right end, in groups. This is not atomic.
+        """Add items at the right end, atomically for a collection of up to 1,023 and 1 MiB.
 
         Args:
             items: The items.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
@@ -122,11 +122,11 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         keep_ttl: bool = False,
         timeout: float | None = None,
     ) -> int:
-        """Add any number of items at the left end, one after the other, which reverses them.
+        """Add items at the left end, which reverses them. This is atomic when `extend` is.
 
         Args:
             items: The items.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
@@ -291,6 +291,8 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         self, start: int | None = None, stop: int | None = None, *, timeout: float | None = None
     ) -> None:
         """Keep only a slice of the list. `trim(-100)` keeps the last 100 items.
+
+        A call that removes over 256 items, or items at both ends, is not atomic.
 
         Args:
             start: The first position to keep, as in a slice.

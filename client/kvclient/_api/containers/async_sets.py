@@ -40,7 +40,7 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
 
         Args:
             member: The member.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
@@ -65,12 +65,12 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
         keep_ttl: bool = False,
         timeout: float | None = None,
     ) -> int:
-        """Add any number of members, in groups. This is not atomic.
+        """Add any number of members. A collection of up to 1,023 and 1 MiB is added atomically.
 
         Args:
             members: The members.
             *more: Further iterables of members.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
@@ -92,7 +92,7 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
 
         Args:
             member: The member.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
@@ -114,7 +114,7 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
 
         Args:
             member: The member.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
@@ -136,12 +136,12 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
         keep_ttl: bool = False,
         timeout: float | None = None,
     ) -> int:
-        """Remove any number of members, in groups. This is not atomic.
+        """Remove any number of members, atomically for a collection of up to 1,023 and 1 MiB.
 
         Args:
             members: The members.
             *more: Further iterables of members.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
@@ -276,7 +276,7 @@ class AsyncRemoteHyperLogLog(AsyncContainer[Any, Any], AsyncEstimateAccess):
 
         Args:
             element: The element, as str or bytes.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
@@ -299,11 +299,11 @@ class AsyncRemoteHyperLogLog(AsyncContainer[Any, Any], AsyncEstimateAccess):
         keep_ttl: bool = False,
         timeout: float | None = None,
     ) -> bool:
-        """Add any number of elements, in groups. This is not atomic.
+        """Add any number of elements. A collection of up to 10,000 and 1 MiB is added atomically.
 
         Args:
             elements: The elements, as str or bytes.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
@@ -342,7 +342,7 @@ class AsyncRemoteHyperLogLog(AsyncContainer[Any, Any], AsyncEstimateAccess):
 
         Args:
             *others: Their keys in this keyspace.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 

@@ -105,7 +105,7 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
         Args:
             field: The field.
             value: Its new value.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
@@ -133,11 +133,11 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
         timeout: float | None = None,
         **named: V,
     ) -> int:
-        """Write any number of fields. An iterator or over 10,000 fields are written in groups.
+        """Write any number of fields. A collection of up to 1,023 and 1 MiB is written atomically.
 
         Args:
             items: A mapping, or pairs of field and value.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
             **named: Further fields. Pass those named like an option, also one of redis-py such as
@@ -203,7 +203,7 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
         Args:
             field: The field.
             by: The amount, which may be negative.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
@@ -232,7 +232,7 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
 
         Args:
             *fields: The fields.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 

@@ -41,7 +41,7 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
 
         Args:
             member: The member.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
@@ -66,12 +66,12 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
         keep_ttl: bool = False,
         timeout: float | None = None,
     ) -> int:
-        """Add any number of members, in groups. This is not atomic.
+        """Add any number of members. A collection of up to 1,023 and 1 MiB is added atomically.
 
         Args:
             members: The members.
             *more: Further iterables of members.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
@@ -91,7 +91,7 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
 
         Args:
             member: The member.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
@@ -113,7 +113,7 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
 
         Args:
             member: The member.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
@@ -135,12 +135,12 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
         keep_ttl: bool = False,
         timeout: float | None = None,
     ) -> int:
-        """Remove any number of members, in groups. This is not atomic.
+        """Remove any number of members, atomically for a collection of up to 1,023 and 1 MiB.
 
         Args:
             members: The members.
             *more: Further iterables of members.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
@@ -265,7 +265,7 @@ class RemoteHyperLogLog(Container[Any, Any], EstimateAccess):
 
         Args:
             element: The element, as str or bytes.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
@@ -288,11 +288,11 @@ class RemoteHyperLogLog(Container[Any, Any], EstimateAccess):
         keep_ttl: bool = False,
         timeout: float | None = None,
     ) -> bool:
-        """Add any number of elements, in groups. This is not atomic.
+        """Add any number of elements. A collection of up to 10,000 and 1 MiB is added atomically.
 
         Args:
             elements: The elements, as str or bytes.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
@@ -329,7 +329,7 @@ class RemoteHyperLogLog(Container[Any, Any], EstimateAccess):
 
         Args:
             *others: Their keys in this keyspace.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 

@@ -88,7 +88,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
         Args:
             member: The member.
             score: Its new score.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
@@ -116,11 +116,11 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
         timeout: float | None = None,
         **named: float,
     ) -> int:
-        """Add or change any number of members, in groups. This is not atomic.
+        """Add or change any number of members, atomically for a collection of up to 341 and 1 MiB.
 
         Args:
             scores: A mapping, or pairs of member and score.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
             **named: Further members. Pass those named like an option, also one of redis-py such as
@@ -267,7 +267,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
 
         Args:
             *members: The members.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
 
@@ -295,7 +295,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
         Args:
             low: The lowest score, inclusive.
             high: The highest score, inclusive.
-            ttl: A new TTL for the whole key, as for `expire`. It is stored before the change.
+            ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for the whole call, including retries.
 
@@ -303,7 +303,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             How many members the last attempt has removed.
 
         Raises:
-            Uncertain: The write may or may not have been applied.
+            Uncertain: The write may have been applied, or only in part if it has over 511 members.
             KVError: Any other failure. Nothing was written.
         """
         return self._write(
