@@ -295,3 +295,27 @@ def test_typed_keys_agree_with_the_model_through_a_kill_an_export_and_a_restore(
     assert result.failure is None
     assert len(result.steps) == len(steps) + 1
     assert result.notes["typed keys compared"] > 20
+
+
+@pytest.mark.slow
+def test_transactions_and_scripts_agree_with_the_model_while_a_node_is_down(tmp_path):
+    steps = parse_steps(
+        """
+        Transaction()
+        Script(via=1, by=7)
+        TypedAdd(key='typed:list0', count=300)
+        Increment(key='count:0', by=2)
+        Transaction(via=2, by=-3)
+        Kill(node='n1')
+        Script()
+        Transaction(via=1, key='count:1')
+        TypedRemove(key='typed:list0', count=4)
+        Converge()
+        Script(by=7)
+        GetTtl(key='count:0')
+        """
+    )
+    result = Runner().run(steps, tmp_path)
+    assert result.failure is None
+    assert result.notes["runs acknowledged"] == 6
+    assert result.notes["typed keys compared"] >= 18

@@ -15,6 +15,7 @@ from tests.model.steps import (
     nodes,
     redis,
     regions,
+    runs,
     typed,
     users,
 )
@@ -34,6 +35,7 @@ __all__ = [
     "nodes",
     "redis",
     "regions",
+    "runs",
     "typed",
     "users",
 ]

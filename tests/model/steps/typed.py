@@ -19,7 +19,7 @@ _REMOVALS = {"hash": "HDEL", "set": "SREM", "zset": "ZREM"}
 _BRIEF_MS = 50
 
 
-def _draw_key(rng, layout, keys=KEYS):
+def draw_typed_key(rng, layout, keys=KEYS):
     """Most steps use the default keyspace, so that they meet each other's members."""
     place = draw_redis_place(rng, layout)
     return (
@@ -76,7 +76,7 @@ class TypedAdd(TypedWrite):
     def draw(cls, rng, layout):
         count = rng.choice((1, 1, 3, 20, 300))
         fields = {"first": rng.randrange(20), "count": count, "tag": values.draw_tag(rng)}
-        return cls(**_draw_key(rng, layout), **fields)
+        return cls(**draw_typed_key(rng, layout), **fields)
 
     def run_on(self, world, node):
         key, numbers = self.key_bytes, range(self.first, self.first + self.count)
@@ -110,7 +110,7 @@ class TypedRemove(TypedWrite):
     @classmethod
     def draw(cls, rng, layout):
         fields = {"first": rng.randrange(10), "count": rng.choice((1, 4, 40))}
-        return cls(**_draw_key(rng, layout, KEYS[:-1]), **fields)
+        return cls(**draw_typed_key(rng, layout, KEYS[:-1]), **fields)
 
     def run_on(self, world, node):
         key, had = self.key_bytes, self.known(world).contents or {}
@@ -170,7 +170,7 @@ class TypedIncrement(TypedWrite):
 
     @classmethod
     def draw(cls, rng, layout):
-        return cls(**_draw_key(rng, layout, KEYS[:1]), by=rng.choice((1, 7, -3, 0.25, -1.5)))
+        return cls(**draw_typed_key(rng, layout, KEYS[:1]), by=rng.choice((1, 7, -3, 0.25, -1.5)))
 
     def run_on(self, world, node):
         writer = node, self.keyspace, self.key
@@ -194,7 +194,7 @@ class TypedDelete(TypedWrite):
 
     @classmethod
     def draw(cls, rng, layout):
-        return cls(**_draw_key(rng, layout), expires=rng.random() < 0.4)
+        return cls(**draw_typed_key(rng, layout), expires=rng.random() < 0.4)
 
     def run_on(self, world, node):
         model, key = world.model, self.key_bytes
@@ -223,7 +223,7 @@ class HashIncrementWithTtl(TypedWrite):
 
     @classmethod
     def draw(cls, rng, layout):
-        place, chance = _draw_key(rng, layout, KEYS[:1]), rng.random()
+        place, chance = draw_typed_key(rng, layout, KEYS[:1]), rng.random()
         return cls(**place, expires=chance < 0.5, keeps_ttl=chance < 0.25)
 
     def run_on(self, world, node):
@@ -257,7 +257,7 @@ class HandleIncrement(TypedWrite):
 
     @classmethod
     def draw(cls, rng, layout):
-        return cls(**_draw_key(rng, layout, KEYS[:1]), by=rng.choice((2, -3, 2.5)))
+        return cls(**draw_typed_key(rng, layout, KEYS[:1]), by=rng.choice((2, -3, 2.5)))
 
     def run_on(self, world, node):
         model, key = world.model, self.key_bytes
@@ -288,7 +288,7 @@ class HandleWrite(TypedWrite):
     @classmethod
     def draw(cls, rng, layout):
         action = rng.choice(("add", "add", "add", "discard", "discard", "delete"))
-        return cls(**_draw_key(rng, layout, KEYS[:3]), member=rng.randrange(5), action=action)
+        return cls(**draw_typed_key(rng, layout, KEYS[:3]), member=rng.randrange(5), action=action)
 
     def run_on(self, world, node):
         model, key, name = world.model, self.key_bytes, b"m%d" % self.member
@@ -325,7 +325,7 @@ class TypedRead(RedisKeyStep):
 
     @classmethod
     def draw(cls, rng, layout):
-        return cls(**_draw_key(rng, layout))
+        return cls(**draw_typed_key(rng, layout))
 
     def run_on(self, world, node):
         compare_typed_key(world, node, self.keyspace, self.key_bytes)
