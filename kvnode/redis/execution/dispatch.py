@@ -478,12 +478,15 @@ def _run_whole(session: Session, call: Call, handler: Handler) -> Steps[Reply]:
     attempt = partial(_run_handler, session, call, handler)
     try:
         admit_command(session, command, call.arguments)
-        if (
-            Role.WRITE not in command.roles or command.name in _RUN_OTHERS
-        ):  # Those buffer themselves.
-            return (yield from attempt())
-        uses_reads = len(call.keys) > 1 and Role.READ in command.roles
-        return (yield from buffered(partial(WriteBuffer, session, uses_reads=uses_reads), attempt))
+        if Role.WRITE not in command.roles or command.name in _RUN_OTHERS:
+            return (yield from attempt())  # A transaction or a script has its own buffer.
+        new_buffer = partial(
+            WriteBuffer,
+            session,
+            is_run=command.is_run_if is not None and command.is_run_if(call.arguments),
+            uses_reads=len(call.keys) > 1 and Role.READ in command.roles,
+        )
+        return (yield from buffered(new_buffer, attempt))
     finally:
         release(session.host, whole)
 

@@ -156,6 +156,8 @@ class Command:
     """Whether a read returns only existence, a type or a size, so that either role is enough."""
     reads_if: Callable[[list[bytes]], bool] | None
     """Returns whether the options of a write need the read role too. It must not raise."""
+    is_run_if: Callable[[list[bytes]], bool] | None
+    """Returns whether it decides on several members, and so must run as a transaction does."""
     database: Callable[[list[bytes]], bytes | None] | None
     """Returns the argument that names a database, in which any keys after the first one are."""
     check: Callable[[Session, list[bytes]], None] | None
@@ -201,6 +203,7 @@ def command(
     roles: Roles | KeyRoles = (),
     is_metadata: bool = False,
     reads_if: Callable[[list[bytes]], bool] | None = None,
+    is_run_if: Callable[[list[bytes]], bool] | None = None,
     database: Callable[[list[bytes]], bytes | None] | None = None,
     check: Callable[[Session, list[bytes]], None] | None = None,
     order: Order | Callable[[list[bytes]], Order] = Order.ALONE,
@@ -221,7 +224,7 @@ def command(
             name=name, handler=_also_for_writers(handler, keys) if is_metadata else handler,
             arity=arity, keys=keys, roles=any_roles, order=order,
             key_roles=key_roles, reads_if=reads_if, database=database, check=check,
-            channels=channels, is_metadata=is_metadata,
+            channels=channels, is_metadata=is_metadata, is_run_if=is_run_if,
             members=members, allowed=allowed, availability=availability, differences=differences,
         )  # fmt: skip
         return handler
@@ -238,6 +241,11 @@ def _also_for_writers(handler: Handler, keys: Keys) -> Handler:
         return for_writer(session, keys.of(arguments), reads)
 
     return run
+
+
+def has_count_above_one(arguments: list[bytes]) -> bool:
+    """Return whether a pop ends with a count that asks for several members."""
+    return len(arguments) > 2 and (integer_or_none(arguments[-1]) or 0) > 1
 
 
 def read_command(

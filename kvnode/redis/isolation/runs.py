@@ -3,7 +3,8 @@
 Invariants:
 
 - A run whose write has failed in the store ends there. Otherwise its commit would lack that write.
-- A long script whose client has gone is stopped. That client may be repeating it.
+- A long script whose client has gone is stopped, unless that would tear it. That client may be
+  repeating it.
 """
 
 from __future__ import annotations
@@ -61,6 +62,8 @@ def require_complete(session: Session, reply: Reply, *, is_write: bool) -> None:
 
 
 def require_client(session: Session) -> None:
-    """Raise CommandError if a script is long, and nobody waits for its reply."""
-    if session.client.has_gone and now_us() - session.latches.began_us > 1_000 * LONG_SCRIPT_MS:
+    """Raise CommandError if a script is long, has stored nothing, and has no client left."""
+    if not session.client.has_gone or ((buffer := buffer_of(session)) and buffer.has_stored):
+        return
+    if now_us() - session.latches.began_us > 1_000 * LONG_SCRIPT_MS:
         raise CommandError("the script was stopped: its client has gone")

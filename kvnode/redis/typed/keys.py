@@ -79,6 +79,7 @@ from kvnode.runtime.clients.requests import (
     ScanResult,
     Write,
 )
+from kvproto.formats.conditional import Verdict
 from kvproto.formats.expiry import NEVER, stored_expiry
 
 T = TypeVar("T")
@@ -430,12 +431,16 @@ class TypedKey:
         writes = [self.writing(*change, stamp + at) for at, change in enumerate(changes.items())]
         yield from write_all(writes)
 
-    def rewrite(self, name: bytes, plan: Plan, on_won: OnWon | None = None) -> Steps[bool]:
+    def rewrite(
+        self, name: bytes, plan: Plan, on_won: OnWon | None = None, found: Member | None = None
+    ) -> Steps[bool]:
         """Change one member by a conditional write, as kvnode.redis.values.rewrites does.
 
-        A plan that stores a value must call `create` first, and use the expiry NEVER.
+        A plan that stores a value must call `create` first, and use the expiry NEVER. `found` is
+        the member, if the command has read it.
         """
-        return rewrite(self.session, self._target(name), plan, on_won)
+        guess = found and Decision(Verdict.WON, found.timestamp, found.value, 0, b"")
+        return rewrite(self.session, self._target(name), plan, on_won, guess)
 
     def remove_if_unchanged(self, member: Member, attempt: Attempt | None) -> Steps[Decision]:
         """Remove a member by a conditional write, which only one command can win."""

@@ -70,7 +70,7 @@ def write_members(
     """
     kind = name, key_type, None in changes.values()
     write = partial(_write_members, session, name, key_type)
-    return sum((yield from write_shared(session, kind, changes, write)))
+    return sum((yield from write_shared(session, kind, changes, write, is_one_record=True)))
 
 
 def _write_members(

@@ -35,10 +35,14 @@ def write_shared(
     kind: Hashable,
     changes: Mapping[bytes, T],
     write: Callable[[Mapping[bytes, T], Attempts], Steps[list[R]]],
+    *,
+    is_one_record: bool = False,
 ) -> Steps[list[R]]:
     """Return the result of `write` for these changes, which has an element for each member.
 
     Commands of the same `kind` must have the same key and an equivalent `write`.
+    `is_one_record` says whether each member is a single record.
+
 
     Raises:
         CommandError: `write` raised it.
@@ -52,7 +56,7 @@ def write_shared(
     share = session.host.shared_calls.join(name, part, partial(_fits, changes))
     if share.is_first:
         yield next_pass()
-        yield from share.lead(partial(_write_together, session, write))
+        yield from share.lead(partial(_write_together, session, write, is_one_record))
     result = yield from share.result()
     return (yield from write(changes, _attempts_of([part]))) if result is ALONE else result
 
@@ -70,9 +74,12 @@ def _attempts_of(parts: list[_Part[T]]) -> Attempts:
 def _write_together(
     session: Session,
     write: Callable[[Mapping[bytes, T], Attempts], Steps[list[R]]],
+    is_one_record: bool,
     parts: list[_Part[T]],
 ) -> Steps[list[list[R] | Alone]]:
     changes = {member: change for part, _ in parts for member, change in part.items()}
+    if is_one_record and len(changes) == len(parts) and (buffer := buffer_of(session)):
+        buffer.has_unrelated_members = True
     try:
         with session.joined_by([attempt for _, attempt in parts]):
             results = iter((yield from write(changes, _attempts_of(parts))))

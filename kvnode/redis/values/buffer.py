@@ -16,6 +16,8 @@ Invariants:
 
 - Nothing is stored unless the latches were held just before, and all timestamps are older than that
   check. A command that has lost a latch therefore replaces nothing that others have written since.
+  Only a pipeline's command on one key goes on, as a write that follows theirs.
+
 - A command that has stored nothing starts again if it loses a latch.
 - A run that has stored something ends with its result or with UNCERTAIN.
 """
@@ -42,6 +44,7 @@ from kvnode.redis.procedures.steps import (
     Unbuffered,
     as_node,
     error_of,
+    write_all,
 )
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Host, Session
@@ -106,7 +109,10 @@ class WriteBuffer:
         """Whether the command holds all its keys' latches exclusively."""
         self.needs_majority = session.latches.needs_majority
         """Whether a majority of each key's replicas must store the commit."""
+        self.has_unrelated_members = False
+        """Whether each member is the only write of a command, so that they need no commit."""
         self.has_stored = False
+
         """Whether a write may have reached the store."""
         self.writes = 0
         """The number of writes that it has taken."""
@@ -439,8 +445,12 @@ class WriteBuffer:
 
     def _commit(self, writes: list[Write]) -> Steps[None]:
         session, host, is_first = self.session, self.session.host, not self.has_stored
+        is_unrelated = self.has_unrelated_members and all(each.collection for each in writes)
         try:
-            results = yield from commit(session, writes, needs_majority=self.needs_majority)
+            if is_unrelated:
+                results = yield from write_all(writes)
+            else:
+                results = yield from commit(session, writes, needs_majority=self.needs_majority)
         except CommandError as error:
             self.has_stored |= error.code == "UNCERTAIN"
             if error.cause is ErrorCode.UNKNOWN_KEYSPACE and self.may_restart:  # noqa: SIM102
@@ -463,7 +473,7 @@ class WriteBuffer:
     def _require_latches(self) -> None:
         if self.may_restart and is_losing_latch(self.session):
             raise StartAgain
-        if self.uses_reads and has_lost_latch(self.session):
+        if (self.uses_reads or self.is_run) and has_lost_latch(self.session):
             raise CommandError(_LOST_LATCH, "TRYAGAIN")
 
 

@@ -116,9 +116,16 @@ def holds(condition: Condition, stored: bytes | None) -> bool:
 
 
 def rewrite(
-    session: Session, target: Target, plan: Plan, on_won: OnWon | None = None
+    session: Session,
+    target: Target,
+    plan: Plan,
+    on_won: OnWon | None = None,
+    guess: Decision | None = None,
 ) -> Steps[bool]:
     """Apply the update that `plan` computes from a key's latest value.
+
+    A `guess` is what an ordinary read has found. It counts only if the write confirms it.
+
 
     Returns:
         Whether `plan` asked for an update.
@@ -127,7 +134,13 @@ def rewrite(
         CommandError: `plan` raised it, the update failed, or its outcome is unknown.
     """
     remembering = _remembering(plan)
-    return rewrite_record(session, target, lambda seen: remembering(target.value_in(seen)), on_won)
+
+    def record_plan(seen: Decision) -> Steps[Update | None]:
+        return remembering(target.value_in(seen))
+
+    if guess is not None and (yield from record_plan(guess)) is None:
+        guess = None
+    return (yield from rewrite_record(session, target, record_plan, on_won, guess))
 
 
 def rewrite_record(

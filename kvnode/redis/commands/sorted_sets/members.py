@@ -35,6 +35,7 @@ from kvnode.redis.typed.member_writes import after_write
 from kvnode.redis.typed.shared_writes import write_shared
 from kvnode.redis.typed.summaries import SIZE_COST
 from kvnode.redis.typed.zsets import writes
+from kvnode.redis.typed.zsets.bounds import BOUNDS
 from kvnode.redis.typed.zsets.layout import Scored, member_name, score_in, scored
 from kvnode.redis.typed.zsets.reads import IndexReader
 from kvnode.redis.values.access import for_writer
@@ -58,13 +59,17 @@ def _order_of_zadd(arguments: list[bytes]) -> Order:
     return Order.WRITE if _CONDITIONS.isdisjoint(options) else Order.ALONE
 
 
+def _has_several_conditions(arguments: list[bytes]) -> bool:
+    options = _options_of(arguments)
+    return len(arguments) > len(options) + 4 and not _CONDITIONS.isdisjoint(options)
+
+
 @command(
     "ZADD", -4, keys=ONE_KEY, roles=WRITES, order=_order_of_zadd, members=slice(3, None, 2),
     reads_if=lambda arguments: b"INCR" in _options_of(arguments),
-    availability=Availability.MERGE,
-    differences="With NX, XX, GT, LT or INCR, each member takes one conditional write, which "
-    "needs a majority of the key's replicas, and INCR needs both rights. A score of -0 is stored "
-    "as 0, and hexadecimal scores are refused.",
+    is_run_if=_has_several_conditions, availability=Availability.MERGE,
+    differences="With NX, XX, GT, LT or INCR, it needs a majority of the key's replicas, and INCR "
+    "needs both rights. A score of -0 is stored as 0, and hexadecimal scores are refused.",
 )  # fmt: skip
 def zadd(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Add members to a sorted set or change their scores, and return how many of them are new."""
@@ -209,7 +214,7 @@ def _add_if(
     def write(pair: Scored) -> Steps[tuple[float | None, float | None]]:
         key = TypedKey(session, name, KeyType.SORTED_SET, writes=True)
         nonlocal result
-        yield from key.open([member_name(pair.member)])
+        found, bounds = yield from key.open([member_name(pair.member), BOUNDS])
         is_done, score = yield from writes.finish_earlier_rescore(
             key, pair.member, is_increment=b"INCR" in options
         )
@@ -217,7 +222,8 @@ def _add_if(
             result = pair.score if score is None else score
             return None if b"NX" in options else math.nan, result
         yield from key.renew()
-        return (yield from writes.rescore(key, pair.member, partial(decide, pair.score)))
+        rescoring = partial(decide, pair.score)
+        return (yield from writes.rescore(key, pair.member, rescoring, found, bounds))
 
     added = changed = 0
     for at, pair in enumerate(pairs):

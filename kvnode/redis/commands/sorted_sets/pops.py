@@ -14,6 +14,7 @@ from kvnode.redis.execution.table import (
     Keys,
     command,
     counted_keys,
+    has_count_above_one,
 )
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.arguments import integer, syntax_error
@@ -24,14 +25,15 @@ from kvnode.redis.typed.zsets.layout import Scored
 from kvnode.redis.typed.zsets.pops import pop, popped_earlier
 
 _AT_MOST_ONCE: Final = (
-    "A member goes to at most one taker, and can be lost if a node fails during the command. Each "
-    "member takes one conditional write, and after a failure the reply can have fewer than asked. "
+    "A member goes to at most one taker, and can be lost if a node fails during the command. After "
+    "a failure, the reply can have fewer members than asked. "
     "If new members land among those popped in the last minute or two, its time grows with these."
 )
 _BLOCKS: Final = f"{_AT_MOST_ONCE} Waiting clients are not served in the order of their arrival."
 _ALL_BUT_LAST: Final = Keys(1, -2, 1)
 
 _popping = partial(command, roles=READS_AND_WRITES, availability=Availability.MAJORITY)
+_popping_count = partial(_popping, is_run_if=has_count_above_one)
 
 
 class _Pop(NamedTuple):
@@ -40,13 +42,13 @@ class _Pop(NamedTuple):
     most: int = 1
 
 
-@_popping("ZPOPMIN", -2, keys=ONE_KEY, differences=_AT_MOST_ONCE)
+@_popping_count("ZPOPMIN", -2, keys=ONE_KEY, differences=_AT_MOST_ONCE)
 def zpopmin(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove and return the members with the lowest scores."""
     return _pop_one_key(session, arguments, is_from_top=False)
 
 
-@_popping("ZPOPMAX", -2, keys=ONE_KEY, differences=_AT_MOST_ONCE)
+@_popping_count("ZPOPMAX", -2, keys=ONE_KEY, differences=_AT_MOST_ONCE)
 def zpopmax(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove and return the members with the highest scores."""
     return _pop_one_key(session, arguments, is_from_top=True)
@@ -64,13 +66,13 @@ def bzpopmax(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     return _wait_for_one(session, arguments, is_from_top=True)
 
 
-@_popping("ZMPOP", -4, keys=counted_keys(1), differences=_AT_MOST_ONCE)
+@_popping_count("ZMPOP", -4, keys=counted_keys(1), differences=_AT_MOST_ONCE)
 def zmpop(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Pop members from the first of several sorted sets that has any."""
     return _nested((yield from _pop_first(session, _parse(arguments[1:]))))
 
 
-@_popping("BZMPOP", -5, keys=counted_keys(2), differences=_BLOCKS)
+@_popping_count("BZMPOP", -5, keys=counted_keys(2), differences=_BLOCKS)
 def bzmpop(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Pop members from the first of several sorted sets that has any, or wait for one."""
     wanted = _parse(arguments[2:])

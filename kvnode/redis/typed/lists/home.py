@@ -38,7 +38,7 @@ from kvproto.formats.timestamps import ms_of_hlc
 from kvproto.policy.command_retries import CALL_ID_BYTES
 
 STILL_COUNTING = "the list has a new home, which is still counting its items: try again"
-_ITEMS_PER_COMMIT = COMMIT_WRITES_MAX - 1
+ITEMS_PER_COMMIT = COMMIT_WRITES_MAX - 1
 """The header is written with them."""
 _MARK_TICKS = 64
 _PASS_POLL_S = 0.1
@@ -309,7 +309,7 @@ class HomeList:
         memory.pushing[watermark] += len(items)
         length = memory.length + memory.pushing[watermark]
         try:
-            while some := stamps[done : done + _ITEMS_PER_COMMIT]:
+            while some := stamps[done : done + ITEMS_PER_COMMIT]:
                 if done and self._is_getting_late():
                     self.key = self._new_key()
                     yield from self.open()

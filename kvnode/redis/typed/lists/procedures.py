@@ -23,9 +23,10 @@ from kvnode.redis.state.session import Session, node_session
 from kvnode.redis.typed.homes import Procedure, home_procedure
 from kvnode.redis.typed.keys import REPLY_MEMBERS_MAX, Member
 from kvnode.redis.typed.lists import claims
-from kvnode.redis.typed.lists.home import HomeList, Walk
+from kvnode.redis.typed.lists.home import ITEMS_PER_COMMIT, HomeList, Walk
 from kvnode.redis.typed.lists.loans import call_list, memory_of
 from kvnode.redis.typed.lists.passes import PAGE_ITEMS
+from kvnode.redis.values.buffer import in_one_commit
 from kvnode.redis.values.headers import MEMBER_PROBES, scan_for_member
 from kvnode.runtime.clients.validation import EXPIRED
 from kvproto.formats.conditional import Verdict
@@ -456,23 +457,35 @@ def _delete_if_unchanged(home: HomeList, walk: Walk, items: list[Member]) -> Ste
 
 @_on_list(writes=True)
 def list_trim(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
-    """Remove the items outside a range of indexes."""
+    """Remove the items outside a range of indexes, in as few commits as they fit into."""
     removed = 0
+    found: dict[bytes, Walk] = {}
+
+    def delete_found() -> Steps[None]:
+        nonlocal removed
+        names = [*found][:ITEMS_PER_COMMIT]
+        yield from _delete(home, names)
+        for walk, last in {found.pop(name): name for name in names}.items():
+            walk.cut_through(last)
+        from_left.forget(names)
+        from_right.forget(names)
+        removed += len(names)
+
     try:
         with home.turn() as turn:
             yield from await_turn(turn)
             parts = _divide(home.memory.length, *map(int, arguments))
             with home.walk(False) as from_left, home.walk(True) as from_right:
                 for walk, count in ((from_left, parts.left), (from_right, parts.right)):
-                    end = removed + count
-                    while (wanted := min(end - removed, REQUESTS_PER_STEP)) and (
-                        names := [each.name for each in (yield from walk.next(wanted))[:wanted]]
+                    end = removed + len(found) + count
+                    while (wanted := min(end - removed - len(found), REQUESTS_PER_STEP)) and (
+                        page := (yield from walk.next(wanted))
                     ):
-                        yield from _delete(home, names)
-                        walk.cut_through(names[-1])
-                        from_left.forget(names)
-                        from_right.forget(names)
-                        removed += len(names)
+                        found |= {each.name: walk for each in page[:wanted]}
+                        if len(found) > ITEMS_PER_COMMIT:
+                            yield from delete_found()
+                if found:
+                    yield from delete_found()
     except CommandError as error:
         raise _partial(error, removed) from None
     if removed:
@@ -504,7 +517,7 @@ def _delete(home: HomeList, names: list[bytes]) -> Steps[None]:
         home.memory.begin_removal(name)
     end = home.memory.end_as_unknown
     try:
-        yield from home.key.write(dict.fromkeys(names))
+        yield from in_one_commit(home.session, home.key.write(dict.fromkeys(names)))
         end = home.memory.end_as_gone
     except CommandError as error:
         if error.code != "UNCERTAIN":

@@ -32,7 +32,7 @@ from kvnode.redis.typed.zsets.layout import (
 )
 from kvnode.redis.typed.zsets.reads import IndexReader, Selection
 from kvnode.redis.values.buffer import after_commit, buffer_of
-from kvnode.redis.values.latching import has_majority, isolates
+from kvnode.redis.values.latching import has_lost_latch, has_majority, isolates
 from kvnode.redis.values.stored import Update
 from kvproto.formats.expiry import NEVER
 from kvproto.policy.command_retries import score_text
@@ -179,7 +179,11 @@ def remove_selected(reader: IndexReader, selection: Selection) -> Steps[int]:
 
 
 def rescore(
-    key: TypedKey, member: bytes, decide: Rescore
+    key: TypedKey,
+    member: bytes,
+    decide: Rescore,
+    found: Member | None = None,
+    bounds: Member | None = None,
 ) -> Steps[tuple[float | None, float | None]]:
     """Change or remove one member by a conditional write. Return its scores before and after.
 
@@ -187,6 +191,9 @@ def rescore(
         key: Opened for writing.
         member: The member.
         decide: It runs again after a conflict.
+        found: The member as `open` has found it, which saves a read unless it has changed.
+        bounds: What `open` has found of `BOUNDS`. A removal does not need them.
+
 
     Raises:
         CommandError: `decide` raised it, the write failed, or its outcome is unknown.
@@ -209,7 +216,7 @@ def rescore(
         yield from _write(key, {entry: b""}, key.stamp)  # Paxos cannot store it with the member.
         return Update(value, NEVER)
 
-    if not (yield from key.rewrite(name, plan, versions.append)):
+    if not (yield from key.rewrite(name, plan, versions.append, found)):
         return before, after
     # Paxos has chosen the member's timestamp. Its index entry must get that one too, or a delete
     # with a timestamp between the two would remove only the index entry.
@@ -222,7 +229,7 @@ def rescore(
     del written[entry := Scored(after, member).entry]
     with after_write(key.session, "the member was stored, but its index entry is not confirmed"):
         yield from _write(key, {entry: b"", **written}, stamp)
-    yield from _after_adding(key, (yield from _read_bounds(key)), [entry])
+    yield from _after_adding(key, bounds, [entry])
     return before, after
 
 
@@ -278,9 +285,8 @@ def _after_adding(key: TypedKey, bounds: Member | None, entries: list[bytes]) ->
     """Delete the bounds if they exclude new index entries, and wake the commands that wait."""
     session = key.session
     yield from _widen(key, bounds, entries)
-    if buffer_of(session) is not None and not (
-        isolates(session.host, session.keyspace) and has_majority(session)
-    ):
+    is_isolated = isolates(session.host, session.keyspace) and has_majority(session)
+    if not is_isolated or has_lost_latch(session):
         yield from after_commit(session, _widen_again(key, entries))
     announce(session, key.key)
 
