@@ -762,8 +762,9 @@ def general_redis_differences() -> dict[str, str]:
         "replicas, or in a keyspace "
         'with `isolate_commands = false`. There, two callers can both get a reply such as "1 key '
         'deleted", and only a command that needs a majority, such as `SET NX`, chooses one winner.',
-        "Several keys": "A command with several keys works key by key. Native calls such as `get` "
-        "can see a part of its effect, and a failure can leave a part of it.",
+        "Several keys": "One [commit](../redis/README.md#commits) stores a command's writes. "
+        "Native calls such as `get` can see a part of its effect, and a failure can leave a part "
+        "of it if the keys have different replicas.",
         "Pipelines": "Replies keep their order, and so do the commands on one key. Commands on "
         "different keys run concurrently, so native calls can see their effects in any order.",
         "Sizes": f"A key has 1 to {constants.KEY_BYTES_MAX:,} bytes. A value above "

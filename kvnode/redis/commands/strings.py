@@ -253,7 +253,7 @@ def setnx(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 @command(
     "MSETNX", -3, keys=KEYS_AND_VALUES, roles=WRITES, availability=Availability.MAJORITY,
-    differences="More than one key is refused, because no write to several keys is atomic.",
+    differences="More than one key is refused, because a conditional write has only one key.",
 )  # fmt: skip
 def msetnx(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Set one key's value if the key does not exist."""
