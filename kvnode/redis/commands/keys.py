@@ -32,6 +32,7 @@ from kvnode.redis.state.terms import Attempt
 from kvnode.redis.typed.member_writes import STORED_MEMBERS_MAX, after_write
 from kvnode.redis.values.access import checked, distinct, for_writer
 from kvnode.redis.values.attempts import own_write
+from kvnode.redis.values.buffer import keep_order
 from kvnode.redis.values.headers import find_keys, header_read
 from kvnode.redis.values.latching import widen_latches
 from kvnode.runtime.clients.requests import Write
@@ -188,6 +189,7 @@ def _move(session: Session, source: bytes, target: bytes, *, replaces: bool) -> 
         raise CommandError("no such key")
     if not (yield from write_copy(session, target, contents, replaces=replaces)):
         return False
+    keep_order(session, source)
     with after_write(session, "the destination was written, but the source may still exist"):
         yield from execute(Write(session.keyspace, source, Delete()))
     return True

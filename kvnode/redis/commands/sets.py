@@ -54,6 +54,7 @@ from kvnode.redis.typed.member_writes import (
 )
 from kvnode.redis.typed.set_algebra import Operator
 from kvnode.redis.typed.summaries import SIZE_COST, count_members
+from kvnode.redis.values.buffer import keep_order
 from kvproto.formats.conditional import Verdict
 
 _ALL = Span(KeyType.SET.letter)
@@ -112,7 +113,9 @@ def smove(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     if member is None or source.key == target.key:
         return member is not None
     yield from target.write({name: member.value})
+    keep_order(session, source.key)
     yield from source.write({name: None})
+
     yield from source.after_removal()
     return 1
 

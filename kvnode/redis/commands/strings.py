@@ -260,7 +260,7 @@ def msetnx(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     pairs = _pairs(arguments)
     if len(pairs) > 1:
         raise CommandError(
-            "MSETNX takes only one key, because kvnode cannot write several keys atomically: "
+            "MSETNX takes only one key, because keys with different replicas are not atomic: "
             "use SET with NX for each key"
         )
     return setnx(session, [arguments[0], *pairs.popitem()])

@@ -53,6 +53,7 @@ from kvnode.redis.values.commits import (
     COMMIT_WRITES_MAX,
     commit,
     repeat_overtaken,
+    replicas_of,
 )
 from kvnode.redis.values.draft_scans import MemberDrafts, for_store, overlaid
 from kvnode.redis.values.drafts import OVERWRITES, Address, Draft
@@ -139,7 +140,10 @@ class WriteBuffer:
         """The keys with a put or a delete, whose stored members no longer count."""
         self._numbers: set[Address] = set()
         """The records in which a run has read a number, and which may therefore be counters."""
+        self._followers: set[tuple[str, bytes]] = set()
+
         self._size = self._since_ms = 0
+
         self._needs_rights = False
 
     @property
@@ -177,6 +181,10 @@ class WriteBuffer:
         if self._message_bytes > (limit := self.session.host.limits.client_bytes):
             raise CommandError(f"a script or a transaction can publish at most {limit:,} bytes")
         self.after_commit.append(publishing)
+
+    def add_follower(self, keyspace: str, key: bytes) -> None:
+        """Make a key's writes wait for the earlier ones that go to other replicas."""
+        self._followers.add((keyspace, key))
 
     def rely_on_latches(self) -> None:
         """Note that the latches have taken the place of a conditional write."""
@@ -429,17 +437,26 @@ class WriteBuffer:
     def _commits(self) -> Iterator[list[Write]]:
         """Divide the drafts into commits, which is usually just one."""
         writes: list[Write] = []
+        replicas: set[frozenset[int]] = set()
+        """Those of `writes`, if there are followers."""
         now_ms, size = self.session.now_ms(), 0
+
         for address, draft in self._drafts.items():
             if draft.is_changed:
                 if self._manifests:
                     self._manifests.discard((address, draft.shown(now_ms).value or b""))
                 write = draft.as_write(now_ms)
                 size += (own := len(write.collection) + len(write.key) + len(write.operation.value))
-                if len(writes) == COMMIT_WRITES_MAX or (writes and size > COMMIT_BYTES_MAX):
+                must_wait = len(writes) == COMMIT_WRITES_MAX or size > COMMIT_BYTES_MAX
+                if self._followers:
+                    replicas.add(replicas_of(self.session, write))
+                    name = write.keyspace, write.collection or write.key
+                    must_wait |= len(replicas) > 1 and name in self._followers
+                if writes and must_wait:
                     yield writes
-                    writes, size = [], own
+                    writes, size, replicas = [], own, {replicas_of(self.session, write)}
                 writes.append(write)
+
         if writes:
             yield writes
 
@@ -581,6 +598,15 @@ def after_commit(session: Session, steps: Steps[Any]) -> Steps[None]:
         yield from steps
     else:
         buffer.after_commit.append(steps)
+
+
+def keep_order(session: Session, key: bytes) -> None:
+    """Never store a key's writes without the running command's earlier ones.
+
+    A push needs that, and so does the removal of what has been copied to another key.
+    """
+    if (buffer := buffer_of(session)) is not None:
+        buffer.add_follower(session.keyspace, key)
 
 
 def is_upgraded(host: Host) -> bool:

@@ -90,6 +90,15 @@ def repeat_overtaken(
         raise CommandError(f"a write has met a newer one: {error}", "UNCERTAIN") from None
 
 
+def replicas_of(session: Session, write: Write) -> frozenset[int]:
+    """Return the nodes that store a write. A commit is atomic only where these are equal."""
+    topology = session.host.node.topology
+    if (keyspace := topology.keyspace(write.keyspace)) is None:
+        return frozenset()
+    name = token(keyspace.name, write.collection or write.key)
+    return frozenset(topology.holders(partition_of(name, topology.partition_bits), keyspace.copies))
+
+
 def _for_majority(session: Session, write: Write) -> Write:
     topology = session.host.node.topology
     if (keyspace := topology.keyspace(write.keyspace)) is None:

@@ -8,7 +8,6 @@ from kvclient import KVError, Unavailable, Uncertain
 from kvclient.testing import Cluster
 from kvclient.testing.call_faults import tears
 from kvclient.testing.call_faults.outcomes import Outcome
-from kvnode.redis.procedures.steps import REQUESTS_PER_STEP
 from kvnode.redis.values.commits import COMMIT_BYTES_MAX, COMMIT_WRITES_MAX
 
 slow = pytest.mark.slow
@@ -67,8 +66,8 @@ def states(kit, db, fill, write, look=size):
 
 
 def test_the_kit_has_the_limits_of_the_nodes():
-    limits = tears.COMMIT_RECORDS, tears.COMMIT_BYTES, tears.TRIMMED_AT_ONCE
-    assert limits == (COMMIT_WRITES_MAX, COMMIT_BYTES_MAX, REQUESTS_PER_STEP)
+    limits = tears.COMMIT_RECORDS, tears.COMMIT_BYTES
+    assert limits == (COMMIT_WRITES_MAX, COMMIT_BYTES_MAX)
 
 
 SCRIPT = "redis.call('SADD', KEYS[1], 'a') redis.call('SADD', KEYS[1], 'b')"
@@ -79,7 +78,10 @@ ATOMIC = {
     "incr of a field with ttl": (nothing, lambda db: db.hash("k").incr("a", 0.5, ttl=60), 0, 1),
     "incr without ttl": (members(1), lambda db: db.sorted_set("k").incr("a"), 1, 2),
     "a short range": (members(5), lambda db: db.sorted_set("k").discard_between(0, 1), 5, 0),
-    "a short trim": (items(257), lambda db: db.list("k").trim(-1), 257, 1),
+    "a short trim": (items(1_024), lambda db: db.list("k").trim(-1), 1_024, 1),
+    "a trim of both ends": (items(5), lambda db: db.list("k").trim(1, 3), 5, 2),
+    "ZPOPMIN": (members(3), run(("ZPOPMIN", "k", 2)), 3, 1),
+    "ZADD NX": (nothing, run(("ZADD", "k", "nx", 1, "a", 2, "b")), 0, 2),
     "LREM of one copy": (items(1), run(("LREM", "k", 0, "x")), 1, 0),
     "one command": (nothing, run(("HSET", "k", "a", 1, "b", 2)), 0, 2),
     "one write among reads": (nothing, run(("TTL", "k"), ("SADD", "k", 1, 2), ("TTL", "k")), 0, 2),
@@ -101,12 +103,9 @@ TORN = {
     "list": (nothing, lambda db: db.list("k").extend([b"x"] * 1_024), 1_023),
     "sorted set": (nothing, members(342), 341),
     "a long range": (members(520), lambda db: db.sorted_set("k").discard_between(0, 1), 9),
-    "a long trim": (items(300), lambda db: db.list("k").trim(0, 1), 44),
-    "a trim of both ends": (items(5), lambda db: db.list("k").trim(1, 3), 4),
+    "a long trim": (items(1_100), lambda db: db.list("k").trim(5, 6), 77),
     "many bytes": (nothing, run(("RPUSH", "k", *[bytes(100_000)] * 42)), 41),
     "LREM": (items(3), run(("lrem", "k", 0, "x")), 2),
-    "ZPOPMIN": (members(3), run(("ZPOPMIN", "k", 3)), 2),
-    "ZADD NX": (nothing, run(("ZADD", "k", "nx", 1, "a", 2, "b")), 1),
 }
 
 

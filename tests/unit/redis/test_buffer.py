@@ -77,11 +77,15 @@ WRITES = (
     "HSET new f v", "HINCRBY new f 1", "ZADD z 3 a", "ZADD new 1 a", "ZREM z a", "SMOVE s new a",
     "RENAME h new", "RENAME l new", "RENAME z s", "MSET a 1 b 2", "DEL h s text", "SREM last a",
     "SUNIONSTORE z s", "ZREMRANGEBYSCORE z 0 9", "RPUSH new a b", "PFADD new a b c",
+    "LTRIM l 1 1", "SPOP s 2", "ZPOPMIN z 2", "ZMPOP 1 z MAX COUNT 2", "ZADD z GT 5 a 5 b 5 c",
+    "BZMPOP 1 1 z MIN COUNT 2",
+
 )  # fmt: skip
 RUN = (
     "SADD s c", "ZINCRBY z 1 a", "HINCRBY h n 1", "HSETNX h g 1", "SPOP s", "ZPOPMIN z", "INCR n",
     "EXPIRE n 100", "EXPIRE text 100", "INCR new", "EXPIRE new 100", "DEL h", "HSET h f 2",
-    "LPUSH l x", "LTRIM l 0 2", "LSET l 0 y", "LREM l 0 a", "LINSERT l after y z", "LMOVE l m left left",
+    "LPUSH l x", "LTRIM l 0 2", "LSET l 0 y", "LREM l 0 a", "LINSERT l after y z",
+    "LMOVE l m left left",
     "EXPIRE l 100", "PFADD p b", "PFCOUNT p", "ZCARD z", "LRANGE l 0 -1", "PUBLISH c m",
 )  # fmt: skip
 
@@ -106,6 +110,27 @@ async def test_all_writes_are_stored_in_one_commit(site, monkeypatch, commands):
     assert not any(isinstance(x, Error) for x in (reply if isinstance(reply, list) else [reply]))
     (writes,) = batches
     assert len(writes) == 1 or (writes[0].commit and len({each.commit for each in writes}) == 1)
+
+
+@pytest.mark.parametrize(
+    ("commands", "keys"),
+    [
+        (["SMOVE s new a"], ["new", "s"]),
+        (["RENAME h new"], ["new", "h"]),
+        (["MULTI", "HSET h f 2", "SADD s c", "RPUSH l h", "ZREM z a", "EXEC"], ["h s", "l z"]),
+        (["MULTI", "RPUSH l a b", "HSET h f 2", "EXEC"], ["h l"]),
+    ],
+    ids=str,
+)
+async def test_pushes_and_moves_wait_for_other_replicas(site, monkeypatch, commands, keys):
+    redis = site.connect()
+    for line in SET_UP:
+        await redis(*line.split())
+    monkeypatch.setattr(buffer, "replicas_of", lambda _, x: (x.keyspace, x.collection or x.key))
+    batches = record_steps(site, monkeypatch)
+    await redis.pipeline(*commands)
+    stored = [sorted({(x.collection or x.key).decode() for x in batch}) for batch in batches]
+    assert stored == [each.split() for each in keys]
 
 
 def random_line(choose):

@@ -178,7 +178,7 @@ def test_a_former_counter_keeps_the_spelling_of_a_number():
 
 async def test_msetnx_refuses_several_keys(site):
     redis = site.connect()
-    assert "cannot write several keys atomically" in (await redis("MSETNX a 1 b 2")).text
+    assert "takes only one key" in (await redis("MSETNX a 1 b 2")).text
     assert await redis("EXISTS a b") == 0
 
 

@@ -293,7 +293,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
     ) -> None:
         """Keep only a slice of the list. `trim(-100)` keeps the last 100 items.
 
-        A call that removes over 256 items, or items at both ends, is not atomic.
+        A call that removes over 1,023 items is not atomic.
 
         Args:
             start: The first position to keep, as in a slice.

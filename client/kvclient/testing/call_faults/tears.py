@@ -21,8 +21,7 @@ from kvclient.errors import KVError
 
 COMMIT_RECORDS = 1_024
 COMMIT_BYTES = 4 << 20
-TRIMMED_AT_ONCE = 256
-"""These three are the nodes' limits."""
+"""These two are the nodes' limits."""
 
 Command: TypeAlias = list[bytes]
 _Read: TypeAlias = Callable[..., Awaitable[Any]]
@@ -39,7 +38,7 @@ _RANGES = {
     b"ZREMRANGEBYSCORE": [b"BYSCORE"], b"ZREMRANGEBYLEX": [b"BYLEX"], b"ZREMRANGEBYRANK": [],
 }  # fmt: skip
 """The options with which ZRANGE reads what each command removes."""
-_SIZES = {b"SPOP": b"SCARD", b"ZPOPMIN": b"ZCARD", b"ZPOPMAX": b"ZCARD"}
+
 _ZADD_CONDITIONS = frozenset(b"NX XX GT LT INCR".split())
 _REMOVALS = {b"HSETNX": b"HDEL", b"HINCRBYFLOAT": b"HDEL", b"ZINCRBY": b"ZREM", b"ZADD": b"ZREM"}
 _ABSENT = b"\0each_fault"
@@ -66,10 +65,8 @@ async def first_step(
     if name in _OF_KEYS:
         return _of_keys(name, words, request.keyspace, cluster)
     options = [*takewhile(_is_zadd_option, rest)] if name == b"ZADD" else []
-    if not _ZADD_CONDITIONS.isdisjoint(map(bytes.upper, options)):
-        if len(rest) > len(options) + 2:  # Each member is a conditional write of its own.
-            return [name, key, *rest[: len(options) + 2]]
-    elif name in _OF_MEMBERS:
+    is_conditional = not _ZADD_CONDITIONS.isdisjoint(map(bytes.upper, options))
+    if name in _OF_MEMBERS and not (is_conditional and len(rest) == len(options) + 2):
         members = _first_commit(rest[len(options) :], *_OF_MEMBERS[name])
         return members and [name, key, *options, *members]
     if name in _REMOVALS:  # The header with the TTL is stored before a conditional write.
@@ -112,10 +109,7 @@ async def _of_removal(name: bytes, key: bytes, rest: Command, read: _Read) -> Co
         found = await read(b"ZRANGE", *rest, *_RANGES[name])
         members = _first_commit(found or [], *_OF_MEMBERS[b"ZREM"])
         return members and [b"ZREM", key, *members]
-    if name in _SIZES and len(rest) == 1:  # Each member is a conditional write of its own.
-        is_several = (_integer(rest[0]) or 0) > 1 and (await read(_SIZES[name]) or 0) > 1
-        return [name, key, b"1"] if is_several else None
-    if name == b"LREM" and len(rest) == 2:  # So is each item.
+    if name == b"LREM" and len(rest) == 2:  # Each item is a conditional write of its own.
         if (count := _integer(rest[0])) in (None, 1, -1):
             return None
         is_several = len(await read(b"LPOS", rest[1], b"COUNT", 2) or ()) > 1
@@ -131,11 +125,10 @@ def _of_trim(key: bytes, length: int, start: int, stop: int) -> Command | None:
     """Return the first step of LTRIM, which removes items from the left and then from the right."""
     kept = range(length)[start : stop + 1 or None]
     left, right = (kept.start, length - kept.stop) if kept else (length, 0)
-    removed = min(left or right, TRIMMED_AT_ONCE)
-    if removed == left + right:
+    if left + right < COMMIT_RECORDS:
         return None
-    bounds = (removed, -1) if left else (0, -1 - removed)
-    return [b"LTRIM", key, *(b"%d" % each for each in bounds)]
+    from_left = min(left, COMMIT_RECORDS - 1)
+    return [b"LTRIM", key, b"%d" % from_left, b"%d" % (from_left - COMMIT_RECORDS)]
 
 
 def _integer(word: bytes) -> int | None:

@@ -28,7 +28,7 @@ from kvnode.redis.typed.blocking import announce
 from kvnode.redis.typed.keys import Member, Span, TypedKey
 from kvnode.redis.typed.lists import passes
 from kvnode.redis.typed.summaries import SCANNED_MEMBERS, Inquiry
-from kvnode.redis.values.buffer import in_one_commit
+from kvnode.redis.values.buffer import in_one_commit, keep_order
 from kvnode.redis.values.commits import COMMIT_WRITES_MAX
 from kvnode.redis.values.headers import header_write, retire
 from kvnode.redis.values.stored import generation_of
@@ -339,6 +339,7 @@ class HomeList:
         Raises:
             CommandError: A write failed.
         """
+        keep_order(self.session, self.key.key)
         with self.adding(list(items), is_pushed=is_pushed):
             yield from in_one_commit(self.session, self._write_items([*items.items()]))
 
