@@ -54,7 +54,7 @@ from kvnode.redis.typed.member_writes import (
 )
 from kvnode.redis.typed.set_algebra import Operator
 from kvnode.redis.typed.summaries import SIZE_COST, count_members
-from kvnode.redis.values.buffer import keep_order
+from kvnode.redis.values.buffer import keep_order, undoes_writes
 from kvproto.formats.conditional import Verdict
 
 _ALL = Span(KeyType.SET.letter)
@@ -156,7 +156,7 @@ def _pop(session: Session, name: bytes, count: int) -> Steps[list[bytes]]:
             if (losses := losses + (len(taken) == before)) == _POP_LOSSES_MAX:
                 raise CommandError("other commands took each member that was chosen", "TRYAGAIN")
     except CommandError as error:
-        if not taken or error.code == "UNCERTAIN":
+        if not taken or error.code == "UNCERTAIN" or undoes_writes(session, error):
             raise
         return taken  # An error would lose these members.
     if taken:

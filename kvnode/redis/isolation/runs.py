@@ -11,13 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from kvnode.redis.isolation.locks import run_locked
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.replies import CommandError, Reply
 from kvnode.redis.state.session import Session
-from kvnode.redis.values.buffer import WriteBuffer, buffer_of, buffered, is_upgraded
+from kvnode.redis.values.buffer import NOT_APPLIED, WriteBuffer, buffer_of, buffered, is_upgraded
 from kvnode.redis.values.leases import Name
 from kvnode.runtime.clock import now_us
 
@@ -25,9 +25,6 @@ T = TypeVar("T")
 
 LONG_SCRIPT_MS = 1_000
 """A script is stopped if its client has gone, and it has run or waited for this long."""
-
-NOT_APPLIED: Final = ("NOREPLICAS", "TRYAGAIN")
-"""The codes after which a client may repeat a command, because it has had no effect."""
 
 
 def run_buffered(

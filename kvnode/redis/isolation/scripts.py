@@ -21,7 +21,7 @@ from kvnode.redis.execution.dispatch import find_command, run_alone
 from kvnode.redis.execution.latch_modes import modes_of_keys
 from kvnode.redis.execution.rights import is_permitted, selected_keys
 from kvnode.redis.execution.table import NO_KEYS, Command
-from kvnode.redis.isolation.runs import NOT_APPLIED, require_client, require_complete, run_buffered
+from kvnode.redis.isolation.runs import require_client, require_complete, run_buffered
 from kvnode.redis.isolation.string_runs import (
     NotOneString,
     StringBuffer,
@@ -34,7 +34,7 @@ from kvnode.redis.protocol.replies import CommandError, Reply, WrongArity
 from kvnode.redis.state.session import FollowUp, Session
 from kvnode.redis.typed.lists.takers import claim_popped, confirm_popped
 from kvnode.redis.values.access import is_usable
-from kvnode.redis.values.buffer import buffer_of
+from kvnode.redis.values.buffer import NOT_APPLIED, buffer_of
 from kvnode.redis.values.latching import (
     take_latches,
 )

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from kvnode.core.base.moment import PRESENT
 from kvnode.core.messages.events import ErrorCode, Failure, GetResult, Outcome
@@ -89,6 +89,9 @@ T = TypeVar("T")
 RUN_WRITES_MAX = 65_536
 """A run stores its buffer early once that has this many records, or `RUN_BYTES_MAX` bytes."""
 RUN_BYTES_MAX = 32 << 20
+
+NOT_APPLIED: Final = ("NOREPLICAS", "TRYAGAIN")
+"""The codes after which a client may repeat a command, because it has had no effect."""
 
 _BLIND = (*OVERWRITES, Join)
 """The operations whose results do not depend on the stored record."""
@@ -568,6 +571,12 @@ def buffer_of(session: Session) -> WriteBuffer | None:
     """Return the buffer of the running command, if its writes wait in one."""
     buffer: WriteBuffer | None = None if session.whole is None else session.whole.buffer
     return buffer if buffer is not None and buffer.is_open else None
+
+
+def undoes_writes(session: Session, error: CommandError) -> bool:
+    """Return whether raising an error drops all that the running command has written."""
+    buffer = buffer_of(session)
+    return buffer is not None and not buffer.has_stored and error.code in NOT_APPLIED
 
 
 def store_now(session: Session) -> Steps[None]:

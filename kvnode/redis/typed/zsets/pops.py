@@ -17,6 +17,7 @@ from kvnode.redis.typed.member_pops import earlier_pop, note_choices
 from kvnode.redis.typed.zsets.layout import Interval, Scored, member_name, scored_in
 from kvnode.redis.typed.zsets.reads import IndexReader, Selection
 from kvnode.redis.typed.zsets.writes import after_removal, rescore
+from kvnode.redis.values.buffer import undoes_writes
 
 POPS_AT_ONCE = 16
 """The number of members that one pop from a sorted set removes at the same time."""
@@ -42,8 +43,8 @@ def pop(session: Session, name: bytes, count: int, *, is_from_top: bool) -> Step
             # Other nodes may have been faster, or the scores may have changed.
             rest = whole.after(candidates[-1])
             candidates = yield from reader.select(Selection(rest, 0, count - len(popped)))
-    except CommandError:
-        if not popped:
+    except CommandError as error:
+        if not popped or undoes_writes(session, error):
             raise
     if popped:
         yield from after_removal(key, len(popped), popped[-1].entry, is_from_top=is_from_top)
