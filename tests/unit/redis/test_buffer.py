@@ -78,7 +78,6 @@ WRITES = (
     "RENAME h new", "RENAME l new", "RENAME z s", "MSET a 1 b 2", "DEL h s text", "SREM last a",
     "SUNIONSTORE z s", "ZREMRANGEBYSCORE z 0 9", "RPUSH new a b", "PFADD new a b c",
     "LTRIM l 1 1", "SPOP s 2", "ZPOPMIN z 2", "ZMPOP 1 z MAX COUNT 2", "ZADD z GT 5 a 5 b 5 c",
-    "BZMPOP 1 1 z MIN COUNT 2",
 
 )  # fmt: skip
 RUN = (

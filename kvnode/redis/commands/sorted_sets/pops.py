@@ -72,7 +72,7 @@ def zmpop(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     return _nested((yield from _pop_first(session, _parse(arguments[1:]))))
 
 
-@_popping_count("BZMPOP", -5, keys=counted_keys(2), differences=_BLOCKS)
+@_popping("BZMPOP", -5, keys=counted_keys(2), differences=_BLOCKS)
 def bzmpop(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Pop members from the first of several sorted sets that has any, or wait for one."""
     wanted = _parse(arguments[2:])
