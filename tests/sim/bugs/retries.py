@@ -85,7 +85,7 @@ def _no_notes_of_counts() -> Sequence[Place]:
 @mutant("a pop by name is not isolated", breaks="17-units-stay")
 def _pop_without_latch() -> Sequence[Place]:
     """In a keyspace without isolation, two callers delete a counter and both get its value."""
-    return [(latching, "_is_isolated", lambda session: True)]
+    return [(latching, "isolates", lambda *_: True)]
 
 
 @mutant("a retried increment has no running total", breaks="17-counted-once")

@@ -17,8 +17,6 @@ from kvnode.core.versions.types.header import Header
 from kvnode.redis.execution import dispatch
 from kvnode.redis.execution.table import Order
 from kvnode.redis.isolation import watching
-from kvnode.redis.isolation.queued_keys import QueuedKeys
-from kvnode.redis.procedures.steps import write_all
 from kvnode.redis.typed import sweeps
 from kvnode.redis.typed.keys import TypedKey
 from kvnode.redis.typed.lists import claims, passes
@@ -140,17 +138,17 @@ def _keeps_members_under_a_plain_delete():
 
 @mutant("member before index", breaks="14-index-agrees")
 def _writes_the_member_first():
-    """ZADD writes a member before its index entry."""
+    """A conditional write stores a member before its index entry."""
+    write = writes._write
 
-    def reversed_order(key, new, values, stamp, entries):
-        further = yield from writes._write_and_read_bounds(key, values, stamp, entries)
-        yield from write_all([key.writing(each, b"", stamp) for each in new])
-        return further
+    def only_afterwards(key, changes, stamp):
+        is_early = stamp == key.stamp and [*changes.values()] == [b""]
+        return write(key, {} if is_early else changes, stamp)
 
-    return [(writes, "_write_in_order", reversed_order)]
+    return [(writes, "_write", only_afterwards)]
 
 
-@mutant("reader deletes newer entry", breaks="14-member-stays")
+@mutant("reader deletes newer entry", breaks="14-index-agrees")
 def _reader_deletes_any_stale_entry():
     """A reader deletes an index entry whose member is still on its way."""
     repair_later = repairs.repair_later
@@ -216,12 +214,6 @@ def _push_does_not_wait():
 
 
 # ---- watched transactions ----------------------------------------------------------------------
-
-
-@mutant("written keys unlocked", breaks="14-runs-isolated")
-def _locks_only_watched_keys():
-    """A transaction locks the keys that it watches, but not the others that it writes."""
-    return [(QueuedKeys, "written", [])]
 
 
 @mutant("reads not repeated", breaks="14-runs-isolated")

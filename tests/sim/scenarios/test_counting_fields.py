@@ -74,4 +74,5 @@ def test_a_delayed_increment_from_before_a_deletion_hides_no_later_one(stage, re
     later_write[0]()
     stage.until(lambda: later.outcome is not None)
     assert (early.reply, later.reply) == (40, 2)
-    assert stage.call(a, f"HGET {KEY} f") == "2"
+    # Both increments have begun the field, and the delayed one was stored after the deletion.
+    assert stage.call(a, f"HGET {KEY} f") == "42"

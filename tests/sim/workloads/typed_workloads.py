@@ -220,6 +220,10 @@ class TypedWorkloads:
             self._remove(history, is_whole=number % 2 == 1)
         self._wait_for(self._find_remains)
 
+    def check_index(self, key: str) -> None:
+        """Require that a sorted set agrees with its index now."""
+        self._require(history := self.histories[key], self._find_disagreement(history))
+
     def _wait_for(self, find: Callable[[TypedHistory], Rule]) -> None:
         """Wait until a rule holds for each key."""
         end_us = self._world.now_us + HEALING_S * _SECOND_US

@@ -8,8 +8,11 @@ from __future__ import annotations
 
 from functools import partial
 from itertools import permutations
+from unittest.mock import patch
 
 from kvnode.core.base.batch import Family
+from kvnode.redis.isolation import runs
+from kvnode.redis.values import buffer
 from kvnode.runtime.clients.requests import ConditionalCall, Read
 from tests.sim.bugs.planted import history
 from tests.sim.scenarios.own_copy_stage import OwnCopyStage, is_update
@@ -128,6 +131,7 @@ def native_write_reaches_only_the_reader_after_the_comparison():
 
 
 @finds("a match outlasts a forwarded write")
+@patch.object(buffer, "RUN_WRITES_MAX", 0)  # The transaction outgrows its buffer.
 def reader_cannot_store_its_own_write():
     stage = OwnCopyStage()
     stage.reply(stage.reader, f"HSET {KEY} f old")
@@ -139,6 +143,7 @@ def reader_cannot_store_its_own_write():
 
 
 @finds("a match outlasts a call to the home")
+@patch.object(buffer, "is_upgraded", lambda _: False)  # Otherwise it would borrow the list.
 def another_node_creates_a_list_for_a_transaction():
     stage = OwnCopyStage()
     caller = stage.nodes[-1]
@@ -147,6 +152,7 @@ def another_node_creates_a_list_for_a_transaction():
 
 
 @finds("a match outlasts a lease")
+@patch.object(runs, "is_upgraded", lambda _: False)  # Only then does a transaction take locks.
 def key_changes_while_a_transaction_takes_its_lock():
     stage = OwnCopyStage()
     stage.put(KEY, b"old", stage.partner)

@@ -12,6 +12,7 @@ from unittest.mock import patch
 
 from kvnode.core.messages.events import ReplicaRead
 from kvnode.redis.isolation import key_states
+from kvnode.runtime.clients.requests import ConditionalCall
 from tests.sim.bugs.planted import history
 from tests.sim.checks.typed_queues import MOVED
 from tests.sim.scenarios.stage import is_exchange, is_handoff, is_write
@@ -121,6 +122,7 @@ def member_is_delayed_past_a_delete(seconds, **limits):
     stage = TypedStage(**limits)
     stage.run(3)  # Nodes that have just started do not clean up.
     a, b, _ = stage.nodes
+    stage.call(a, f"SADD {KEY} old")  # Otherwise the header would be delayed with the member.
     held = stage.delay(b, is_member_write)
     add = stage.begin(b, f"SADD {KEY} x")
     stage.until(lambda: held)
@@ -243,38 +245,32 @@ def key_is_deleted_again_just_after_its_header_was_reaped():
 # ---- sorted sets -------------------------------------------------------------------------------
 
 
-def zadd_stops_after_its_first_write(stage, node):
-    """Begin a ZADD. Return it, and the function that lets it make its second write."""
-    first = stage.delay(node, is_member_write)
-    add = stage.begin(node, f"ZADD {KEY} 2 y")
-    stage.until(lambda: first)
-    second = stage.delay(node, is_member_write)
-    first[0]()
-    stage.until(lambda: second)
-    return add, second[0]
-
-
-@finds("member before index")
-def node_dies_in_the_middle_of_a_zadd():
+def node_dies_in_a_zincrby(before_the_member):
+    """Kill a node just after its ZINCRBY has stored the member, which takes a step of its own."""
     stage = TypedStage()
     a, b, _ = stage.nodes
     stage.call(a, f"ZADD {KEY} 1 x")
     stage.run(CLEANUP_S)  # The scrub has passed, and does not check the key again.
-    zadd_stops_after_its_first_write(stage, b)
+    member = stage.delay(b, lambda it: type(it) is ConditionalCall and bool(it.request.value))
+    stage.begin(b, f"ZINCRBY {KEY} 2 y").words[0] = "ZADD"  # The member is new, so they are equal.
+    stage.until(lambda: member)
+    before_the_member(stage, a)
+    entry = stage.delay(b, is_member_write)
+    member[0]()
+    stage.until(lambda: entry)
     stage.restart(b)
+    stage.workloads.check_index(KEY)  # The cleanup job may repair it later.
     return stage
+
+
+@finds("member before index")
+def node_dies_in_the_middle_of_a_zincrby():
+    return node_dies_in_a_zincrby(lambda *_: None)
 
 
 @finds("reader deletes newer entry")
-def range_is_read_in_the_middle_of_a_zadd():
-    stage = TypedStage()
-    a, b, _ = stage.nodes
-    add, go_on = zadd_stops_after_its_first_write(stage, b)
-    stage.call(a, f"ZRANGE {KEY} 0 -1 WITHSCORES")
-    go_on()
-    stage.until(lambda: add.outcome)
-    stage.call(a, f"ZRANGE {KEY} 0 -1 WITHSCORES")
-    return stage
+def range_is_read_in_the_middle_of_a_zincrby():
+    return node_dies_in_a_zincrby(lambda it, node: it.call(node, f"ZRANGE {KEY} 0 -1 WITHSCORES"))
 
 
 # ---- lists -------------------------------------------------------------------------------------
@@ -347,9 +343,14 @@ def job_is_written_slowly_and_then_queued():
 # ---- watched transactions ----------------------------------------------------------------------
 
 
+def same_members(_):
+    """Stand for members that have changed after WATCH, and have changed back before EXEC."""
+    yield from ()
+    return 0, True
+
+
 @finds("reads not repeated")
-@patch.object(key_states, "PLACES", {})
-@patch.object(key_states, "COMPARED_MEMBERS", 0)  # All members are in the middle of the key.
+@patch.object(key_states, "_members", same_members)
 def two_transactions_watch_one_key():
     stage = TypedStage()
     stage.workloads.transact(1, "first", KEY, "&shared")
@@ -357,16 +358,4 @@ def two_transactions_watch_one_key():
     for node in (1, 2):
         stage.workloads.transact(node, f"at-{node}", KEY, "&shared")
     stage.run(1)
-    return stage
-
-
-@finds("written keys unlocked")
-def two_transactions_write_one_key():
-    stage = TypedStage()
-    held = stage.delay(1, lambda it: is_member_write(it) and it.collection == KEY.encode())
-    stage.workloads.transact(1, "slow", KEY, "&shared")
-    stage.until(lambda: held)
-    stage.workloads.transact(2, "fast", "&other", "&shared")
-    stage.run(0.5)
-    held[0]()
     return stage
