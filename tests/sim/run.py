@@ -553,6 +553,7 @@ class Running:
         self.workloads.callers.check_healed()
         if self.workloads.typed.histories:
             end_well(self.world, ())
+            self.workloads.commits.check_healed()
             self.workloads.typed.check_healed()
         reader = end_well(self.world, keys)
         self.workloads.check_sets(reader)

@@ -52,6 +52,7 @@ from kvnode.core.versions.record import metadata_of
 from kvnode.storage.port import Engine, ReadFailure, StorageDamaged, scan_all
 from tests.sim.checks.answers import Answers
 from tests.sim.checks.cleanup_checks import CleanupChecks
+from tests.sim.checks.commit_batches import CommitBatches
 from tests.sim.checks.conditional_checks import ConditionalChecks
 from tests.sim.checks.contact import Contact
 from tests.sim.checks.excuses import Excuse, Excuses, Granted, Rule
@@ -127,6 +128,7 @@ class Watch:
         self.answers = Answers(cluster, self)
         self.conditional = ConditionalChecks(cluster)
         self.cleanup = CleanupChecks(cluster)
+        self.commits = CommitBatches(cluster)
         self.loss_reports = LossReports(cluster)
         self._cluster = cluster
         self._keys: dict[StorageKey, KeyHistory] = {}
@@ -348,6 +350,7 @@ class Watch:
         if isinstance(request, ClientWrite):
             self._cluster.passing.on_put(request)
             self.cleanup.on_request(request)
+            self.commits.on_request(node, request)
         if self._cluster.is_unchecked(request.key):
             self._open_requests[node, session, request.id] = (request, None, self._cluster.now_us)
             return

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 _SAMPLE_US = 10_000
 _NOTICE_US = 200_000
 """The time in which a replica must learn of its hints after an outage that it did not notice."""
+_RECOVERY_US = 2_000_000
+"""The time in which the nodes reconnect after a fault."""
 
 
 class Contact:
@@ -30,6 +32,10 @@ class Contact:
         self._lost_us: list[int] = []
         self._delivered_us: list[int] = []
         """The times at which the nodes were in contact, and none held a hint."""
+        self._away_us: dict[NodeNumber, list[int]] = {}
+        """By node, the times at which it was paused or not running."""
+        self._troubled_us: list[int] = []
+        """The times at which a link or the disk of a running node was not working."""
         self._moved_us = -1
         """When a partition last moved, which can leave a hint addressed to a former replica."""
         self._restored: set[NodeNumber] = set()
@@ -56,6 +62,11 @@ class Contact:
             self.risky_restore_us = cluster.now_us
         if not all(map(self._is_in_contact, hosts)):
             self._lost_us.append(cluster.now_us)
+            for host in hosts:
+                if host.incarnation is None or host.is_paused:
+                    self._away_us.setdefault(host.number, []).append(cluster.now_us)
+                elif not self._works(host):
+                    self._troubled_us.append(cluster.now_us)
             return
         if all(host.incarnation.replica.is_proven for host in hosts):
             self._restored.clear()
@@ -74,20 +85,31 @@ class Contact:
             self._sample()
         return _has_any(self._lost_us, began_us - _NOTICE_US, ended_us or self._cluster.now_us)
 
+    def was_away(self, node: NodeNumber, began_us: int, ended_us: float) -> bool:
+        """Return whether a node was paused or not running at some time in a period."""
+        return _has_any(self._away_us.get(node, []), began_us, ended_us)
+
+    def lacks_at_most_one_node(self, began_us: int, ended_us: float) -> bool:
+        """Return whether the only fault in a period, or just before, was one node's absence."""
+        began_us = max(0, began_us - _RECOVERY_US)
+        if self.may_be_misplaced(began_us) or _has_any(self._troubled_us, began_us, ended_us):
+            return False
+        return sum(self.was_away(node, began_us, ended_us) for node in self._away_us) <= 1
+
     def may_be_undelivered(self, began_us: int, ended_us: int, at_us: int) -> bool:
         """Return whether the hints of a write may not have reached its replicas by `at_us`."""
         healed_us = self._cluster.watch.healed_us
         if healed_us is not None and ended_us <= healed_us <= at_us:
             return False
-        return self._may_be_misplaced(began_us) or not _has_any(self._delivered_us, ended_us, at_us)
+        return self.may_be_misplaced(began_us) or not _has_any(self._delivered_us, ended_us, at_us)
 
     def may_hide(self, write: tuple[int, int], began_us: int, ended_us: int | None = None) -> bool:
         """Return whether a read may miss a hinted write. Both are given by their start and end."""
         return self.may_be_undelivered(*write, began_us) and (
-            self._may_be_misplaced(write[0]) or self.was_lost(began_us, ended_us)
+            self.may_be_misplaced(write[0]) or self.was_lost(began_us, ended_us)
         )
 
-    def _may_be_misplaced(self, began_us: int) -> bool:
+    def may_be_misplaced(self, began_us: int) -> bool:
         """Return whether a write's hint may be lost, or be meant for a former replica."""
         return began_us <= max(self._cluster.watch.damaged_us, self._moved_us)
 
@@ -111,6 +133,6 @@ class Contact:
         return True
 
 
-def _has_any(times: list[int], first_us: int, last_us: int) -> bool:
+def _has_any(times: list[int], first_us: int, last_us: float) -> bool:
     at = bisect_left(times, first_us)
     return at < len(times) and times[at] <= last_us

@@ -30,6 +30,7 @@ from tests.sim.workloads import (
 )
 from tests.sim.workloads.cleanup_plans import with_counter_cleanup
 from tests.sim.workloads.clock_plans import LIVENESS_US, split_of, with_wrong_clocks
+from tests.sim.workloads.commit_plans import with_commits
 from tests.sim.workloads.conditional_plans import with_conditional_calls
 from tests.sim.workloads.feed_plans import with_consumers
 from tests.sim.workloads.plan import ClientPlan, Fault, Operation, Plan
@@ -206,7 +207,7 @@ def generate(
     if seed >= FEED_SEEDS:
         return with_consumers(plan)
     if seed >= TYPED_SEEDS:
-        return with_typed_keys(plan)
+        return with_commits(with_typed_keys(plan))
     if seed >= CLEANUP_SEEDS:
         return with_counter_cleanup(plan)
     return plan if seed < CONDITIONAL_SEEDS else with_conditional_calls(plan)

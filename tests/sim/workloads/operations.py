@@ -36,6 +36,8 @@ from tests.sim.workloads.call_workloads import KIND as CALLS
 from tests.sim.workloads.call_workloads import CallWorkloads
 from tests.sim.workloads.cleanup_workloads import KINDS as CLEANUP_KINDS
 from tests.sim.workloads.cleanup_workloads import CleanupWorkloads
+from tests.sim.workloads.commit_workloads import KIND as COMMIT
+from tests.sim.workloads.commit_workloads import CommitWorkloads
 from tests.sim.workloads.conditional_workloads import KINDS as CONDITIONAL_KINDS
 from tests.sim.workloads.conditional_workloads import ConditionalWorkloads
 from tests.sim.workloads.feed_workloads import FeedWorkloads
@@ -66,6 +68,7 @@ class Workloads:
         self.conditional = ConditionalWorkloads(world, clients)
         self.cleanup = CleanupWorkloads(world, clients)
         self.typed = TypedWorkloads(world)
+        self.commits = CommitWorkloads(world)
         self.callers = CallWorkloads(world)
         self.feed = FeedWorkloads(world, self.typed.histories)
         self._last_read: dict[tuple[int, str, str], Read] = {}
@@ -78,6 +81,8 @@ class Workloads:
             self.cleanup.begin(item)
         elif item.kind in TYPED_KINDS:
             self.typed.begin(item)
+        elif item.kind == COMMIT:
+            self.commits.begin(item)
         elif item.kind == CALLS:
             self.callers.begin(item)
         elif item.kind == "consume":
@@ -87,7 +92,7 @@ class Workloads:
 
     def are_over(self) -> bool:
         """Return whether every call has completed."""
-        others = (self.cleanup, self.typed, self.callers)
+        others = (self.cleanup, self.typed, self.commits, self.callers)
         if self.conditional.running or not all(each.are_over() for each in others):
             return False
         return all(call.outcome is not None for _, call in self.calls)
@@ -95,8 +100,8 @@ class Workloads:
     def outcomes(self) -> Counter[str]:
         """Return the number of calls by kind and outcome."""
         plain = Counter(f"{item.kind} {call.outcome or 'unfinished'}" for item, call in self.calls)
-        others = (each.outcomes() for each in (self.cleanup, self.typed, self.callers, self.feed))
-        return sum(others, plain + self.conditional.outcomes)
+        others = (self.cleanup, self.typed, self.commits, self.callers, self.feed)
+        return sum((each.outcomes() for each in others), plain + self.conditional.outcomes)
 
     def check_sets(self, reader: Client) -> None:
         """Assert that a healed cluster has every acknowledged set element and increment.

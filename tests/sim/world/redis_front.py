@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import count
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +22,7 @@ from kvnode.redis.cluster.keyspaces import KeyspaceChanges
 from kvnode.redis.cluster.neighbours import LinkedNeighbours
 from kvnode.redis.server.service import RedisService
 from kvnode.redis.state.terms import NO_TERMS, Terms
+from kvnode.runtime.clients.requests import Request, Response
 from tests.sim.world.event_loop import VirtualLoop
 
 if TYPE_CHECKING:
@@ -63,8 +65,19 @@ class RedisFront:
             fail=host.pump.fail,
         )
         self.service.host.random = self.loop.random
+        self.service.host.commit_numbers = count(1 + world.chance("commits").getrandbits(62))
         self.service._on_bug = self.service.host.on_bug = _raise_bug
         self.loop.create_task(self._poll()).add_done_callback(asyncio.Task.result)
+        self.on_response: Callable[[Request, Response], None] = lambda *_: None
+        """Gets each request of a command with its response, before the command does."""
+        driver = self.service._driver
+        driver._on_response = partial(self._observe, driver._on_response)
+
+    def _observe(
+        self, deliver: Any, batch: Any, start: int, position: int, response: Response
+    ) -> None:
+        self.on_response(batch.requests[start + position], response)
+        deliver(batch, start, position, response)
 
     async def _poll(self) -> None:
         while True:

@@ -338,6 +338,8 @@ class CheckedPump(Pump):
             incarnations=world.incarnations,
         )
         check_queues(node, nodes=len(node.topology.members), seed=world.seed)
+        if self._host.is_member:
+            world.watch.commits.on_turn(self._number, events, turn.batch)
         if not node.replica.is_proven:
             self._check_honest(events, turn)
         if self._backlog:
