@@ -15,6 +15,7 @@ from contextvars import Context
 from functools import partial
 from typing import Any
 
+from kvnode.core.base.commits import commit_around
 from kvnode.core.constants import FRAME_OPERATIONS_MAX
 from kvnode.core.messages.events import ErrorCode, Failure, GetResult, Outcome
 from kvnode.redis.procedures.latch_waits import LatchWaits
@@ -191,18 +192,23 @@ class Driver:
                     batch.amend()
                 if len(batch.requests) > 2:
                     batch.share_reads()
-                for start in range(0, len(batch.requests), FRAME_OPERATIONS_MAX):
-                    self._start(batch, start)
+                start = 0
+                while start < len(batch.requests):
+                    start = self._start(batch, start)
         except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
             self._fail(exc)
 
-    def _start(self, batch: _Batch, start: int) -> None:
+    def _start(self, batch: _Batch, start: int) -> int:
+        """Start as many requests as a frame takes, but no part of a commit. Return their end."""
+        before, after = commit_around(batch.requests, start + FRAME_OPERATIONS_MAX)
+        end = before if before > start else after
         self._executor.start(
-            batch.requests[start : start + FRAME_OPERATIONS_MAX],
+            batch.requests[start:end],
             batch.caller,
             partial(self._on_response, batch, start),
             partial(batch.is_given_up, start),
         )
+        return end
 
     def _on_response(self, batch: _Batch, start: int, position: int, response: Response) -> None:
         position += start
