@@ -6,6 +6,8 @@
 The checker recognizes these records by the transaction's *tag* in their keys or values, so it does
 not rely on commit numbers. It accepts the parts that docs/internals/write-path.md lists: records
 from hints, repairs and anti-entropy, repeated writes, and writes during a change of the topology.
+A transaction may also store its buffer early if it is slow, or if its latches lack a majority. The
+rule then holds for each of its commits.
 """
 
 from __future__ import annotations
@@ -49,6 +51,10 @@ class _Commit:
     batches: list[tuple[NodeNumber, set[StorageKey]]] = field(default_factory=list)
     """The direct writes that were a node's first, for records with the same replicas."""
     is_repeated: bool = False
+    number: int = 0
+    """The commit number of the latest write."""
+    may_be_early: bool = False
+    """Whether the transaction may have stored its buffer before its end."""
 
 
 class CommitBatches:
@@ -70,14 +76,30 @@ class CommitBatches:
         if not self._by_tag or type(write.operation) is Conditional:
             return
         found = _TAG.findall(write.key + write.operation.value)
-        if (commit := next(filter(None, map(self._by_tag.get, found)), None)) is None:
+        if (tag := next(filter(self._by_tag.__contains__, found), None)) is None:
             return
-        if write.key in commit.keys:
-            commit.is_repeated = True
+        commit = self._by_tag[tag]
+        if write.key in self._by_key:
+            self._by_key[write.key].is_repeated = True
         elif commit.command.node == node and commit.command.outcome is None:
+            if commit.may_be_early and not (write.commit and write.commit == commit.number):
+                commit = self._by_tag[tag] = _Commit(commit.command, commit.epoch, may_be_early=True)
+            commit.number = write.commit
+            commit.may_be_early |= self._may_store_early(commit.command)
             commit.keys.add(write.key)
             self._by_key[write.key] = commit
             self._check(commit)
+
+    def may_be_partial(self, tag: str) -> bool:
+        """Return whether a transaction may have stored only its first commands' writes."""
+        return tag.encode() in self._by_tag and self._by_tag[tag.encode()].may_be_early
+
+    def _may_store_early(self, command: Command) -> bool:
+        cluster = self._cluster
+        skew_ms = cluster.watch.ahead_ms + cluster.watch.lag_ms
+        age_ms = (cluster.now_us - command.began_us) // 1_000 + 1 + skew_ms
+        holds = cluster.hosts[command.node].incarnation.latches.holds
+        return age_ms > cluster.limits.max_skew_ms // 2 or any(x.lacks_majority for x in holds)
 
     def on_turn(self, node: NodeNumber, events: Sequence[Event], batch: WriteBatch) -> None:
         """Check the write batch that a node has made for some events."""

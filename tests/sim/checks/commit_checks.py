@@ -59,8 +59,11 @@ class CommitRules:
                 return Finding("14-all-or-nothing", f"{read} shows {write} only in {having}")
         return None
 
-    def check_healed(self, write: Command, present: Mapping[str, bool]) -> Finding | None:
+    def check_healed(self, sent: Transaction, present: Mapping[str, bool]) -> Finding | None:
         """Check which of its keys show a transaction in a healed cluster."""
+        write = sent.command
+        if write.outcome == UNCERTAIN and self._watch.commits.may_be_partial(sent.tag):
+            return None
         groups: dict[frozenset[NodeNumber], set[bool]] = {}
         for history in self._histories:
             replicas = frozenset(self._world.owners(history.name))

@@ -5,6 +5,7 @@ angle brackets.
 
 - "spread" writes the tag to a set, a hash, a sorted set and a list. It also creates a hash and a
   counter with a TTL, whose keys contain the tag. "watched spread" watches that new hash first.
+  Without isolation, ZINCRBY and pushes cannot wait for the commit, so it uses ZADD and no list.
 - "pop" takes an item from the list, and writes its own tag to a set of receipts.
 - "look" reads the set, the hash and the sorted set, and the counter of the latest spread.
 - "add" is a single SADD of the tag, and "drain" reads and deletes that set.
@@ -78,12 +79,14 @@ class CommitWorkloads:
             "drain": [f"SMEMBERS {BAG}", f"DEL {BAG}"],
             "score": [f"ZINCRBY {SCORE} {amount} m"],
         }[kind]  # fmt: skip
+        if kind == "spread" and not self._isolates:
+            lines = [x.replace("ZINCRBY", "ZADD") for x in lines if not x.startswith("RPUSH")]
         words = lines[0].split() if kind == "add" else ["EXEC", kind, tag]
         sent = Transaction(tag, command := Command(words, node, self._world.now_us, -1), amount)
         for key in dict.fromkeys(line.split()[1] for line in lines):
             self._history(key).commands.append(command)
         self._sent[kind].append(sent)
-        if kind == "spread":
+        if kind in ("spread", "pop"):
             self._world.watch.commits.follow(tag, command)
         if kind == "drain":
             self._world.hosts[node].redis.on_response = partial(self._on_response, node)
@@ -165,21 +168,33 @@ class CommitWorkloads:
         shown[LIST] = self._ask(f"LRANGE {LIST} 0 -1")
         shown[LIST] += [each.command.reply[0] for each in pops if each.command.outcome == OK]
         receipts = self._ask(f"SMEMBERS {RECEIPTS}")
-        states = [(each.command, {RECEIPTS: each.tag in receipts}) for each in pops]
-        if any(each.command.outcome == UNCERTAIN for each in pops):
-            del shown[LIST]  # Such a pop may have taken any item.
+        states = [(each, {RECEIPTS: each.tag in receipts}) for each in pops]
+        if not self._isolates or any(self._may_have_popped(each, receipts) for each in pops):
+            del shown[LIST]
         for each in spreads:
             own_hash, counter = _own_keys(each.tag)
             if (ttl_ms := self._ask(f"PTTL {counter}")) == -1:
                 self._history(counter).fail("14-all-or-nothing", f"{counter} has no TTL")
             own = {own_hash: self._ask(f"HLEN {own_hash}") == 1, counter: ttl_ms > 0}
-            states.append((each.command, {k: each.tag in tags for k, tags in shown.items()} | own))
+            states.append((each, {k: each.tag in tags for k, tags in shown.items()} | own))
 
         def rule(granted: Granted) -> Finding | None:
             found = (self._rules([*keys], granted).check_healed(x, keys) for x, keys in states)
             return next(filter(None, found), None)
 
         return rule
+
+    def _may_have_popped(self, pop: Transaction, receipts: Sequence[str]) -> bool:
+        """Return whether a pop without a reply may have taken an item, which nobody knows."""
+        world, command = self._world, pop.command
+        replicas = {frozenset(world.owners(self._history(key).name)) for key in (LIST, RECEIPTS)}
+        may_tear = len(replicas) > 1 or world.watch.contact.may_be_misplaced(command.began_us)
+        may_tear |= world.watch.commits.may_be_partial(pop.tag)
+        return command.outcome == UNCERTAIN and (may_tear or pop.tag in receipts)
+
+    @property
+    def _isolates(self) -> bool:
+        return self._world.keyspace_of(self._history(SET).name).isolate_commands
 
     def _rules(self, keys: Sequence[str], granted: Granted) -> CommitRules:
         return CommitRules([*map(self._history, keys)], granted)
