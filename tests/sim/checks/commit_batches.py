@@ -83,7 +83,8 @@ class CommitBatches:
             self._by_key[write.key].is_repeated = True
         elif commit.command.node == node and commit.command.outcome is None:
             if commit.may_be_early and not (write.commit and write.commit == commit.number):
-                commit = self._by_tag[tag] = _Commit(commit.command, commit.epoch, may_be_early=True)
+                commit = _Commit(commit.command, commit.epoch, may_be_early=True)
+                self._by_tag[tag] = commit
             commit.number = write.commit
             commit.may_be_early |= self._may_store_early(commit.command)
             commit.keys.add(write.key)

@@ -3,12 +3,14 @@
 - 14-all-or-nothing: a reader sees all writes of an acknowledged transaction or none, and none of a
   transaction that has failed. A counter never lacks the TTL that was set with its increment. A
   transaction without a reply can surface record by record, but in a healed cluster it is complete
-  or absent on the keys that have the same replicas.
+  or absent on the keys that have the same replicas. The last two rules do not hold for a
+  transaction that may have stored its buffer early (tests/sim/checks/commit_batches.py).
 - 14-drain-loses-nothing: an acknowledged member stays in its set until a drain has read it.
 - 14-no-lost-update: a score includes each acknowledged increment once, and no failed one.
 
-The last two hold without an excuse while only one node is paused or dead, except for a member whose
-own SADD has lost its latch. tests/sim/workloads/commit_workloads.py describes the transactions.
+The rules for drains and scores hold without an excuse while only one node is paused or dead, except
+for a member whose own SADD has lost its latch. tests/sim/workloads/commit_workloads.py describes
+the transactions.
 """
 
 from __future__ import annotations

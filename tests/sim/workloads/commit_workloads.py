@@ -66,7 +66,7 @@ class CommitWorkloads:
         """Begin a transaction, and return its last command."""
         is_watched, kind, tag = kind.startswith("watched"), kind.split()[-1], f"<{name}>"
         (own_hash, counter), amount = _own_keys(tag), 4 ** len(self._sent["score"])
-        latest = _own_keys(self._sent["spread"][-1].tag if self._sent["spread"] else tag)[1]
+        latest = self._sent["spread"][-1].tag if self._sent["spread"] else tag
         lines = {
             "spread": [
                 f"SADD {SET} {tag}", f"INCR {counter}", f"ZINCRBY {ZSET} 1 {tag}",
@@ -74,7 +74,7 @@ class CommitWorkloads:
                 f"PEXPIRE {counter} {_TTL_MS}",
             ],
             "pop": [f"LPOP {LIST}", f"SADD {RECEIPTS} {tag}"],
-            "look": [*_READS.values(), f"PTTL {latest}"],
+            "look": [*_READS.values(), f"PTTL {_own_keys(latest)[1]}"],
             "add": [f"SADD {BAG} {tag}"],
             "drain": [f"SMEMBERS {BAG}", f"DEL {BAG}"],
             "score": [f"ZINCRBY {SCORE} {amount} m"],
@@ -92,7 +92,7 @@ class CommitWorkloads:
             self._world.hosts[node].redis.on_response = partial(self._on_response, node)
         if kind != "add":
             lines = [*[f"WATCH {own_hash}"] * is_watched, "MULTI", *lines, "EXEC"]
-        self._send(command, lines, partial(self._on_reply, kind, command))
+        self._send(command, lines, partial(self._on_reply, kind, command, latest))
         return command
 
     def _send(self, command: Command, lines: Sequence[str], then: Callable[[], None]) -> None:
@@ -117,11 +117,15 @@ class CommitWorkloads:
                 if drain.command.node == node and drain.command.outcome is None:
                     drain.read.update(row.value.decode() for row in response.rows if row.value)
 
-    def _on_reply(self, kind: str, command: Command) -> None:
+    def _on_reply(self, kind: str, command: Command, latest: str) -> None:
         if kind == "look" and command.outcome == OK:
             self._looks.append((command, dict(zip(_READS, command.reply, strict=False))))
-            if command.reply[-1] == -1:
-                self._history(SET).fail("14-all-or-nothing", f"{command} finds no TTL")
+            self._require_ttl(latest, command.reply[-1])
+
+    def _require_ttl(self, tag: str, ttl_ms: int) -> None:
+        if ttl_ms == -1 and not self._world.watch.commits.may_be_partial(tag):
+            counter = _own_keys(tag)[1]
+            self._history(counter).fail("14-all-or-nothing", f"{counter} has no TTL")
 
     def _history(self, key: str) -> TypedHistory:
         if key not in self._histories:
@@ -173,8 +177,7 @@ class CommitWorkloads:
             del shown[LIST]
         for each in spreads:
             own_hash, counter = _own_keys(each.tag)
-            if (ttl_ms := self._ask(f"PTTL {counter}")) == -1:
-                self._history(counter).fail("14-all-or-nothing", f"{counter} has no TTL")
+            self._require_ttl(each.tag, ttl_ms := self._ask(f"PTTL {counter}"))
             own = {own_hash: self._ask(f"HLEN {own_hash}") == 1, counter: ttl_ms > 0}
             states.append((each, {k: each.tag in tags for k, tags in shown.items()} | own))
 
