@@ -6,8 +6,9 @@
 The checker recognizes these records by the transaction's *tag* in their keys or values, so it does
 not rely on commit numbers. It accepts the parts that docs/internals/write-path.md lists: records
 from hints, repairs and anti-entropy, repeated writes, and writes during a change of the topology.
-A transaction may also store its buffer early if it is slow, or if its latches lack a majority. The
-rule then holds for each of its commits.
+A transaction may also store its buffer early if it is slow, if its latches lack a majority, or if
+its node does not know that all members are upgraded.
+The rule then holds for each of its commits.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from kvnode.core.messages.events import (
     PeerRequests,
     WriteKind,
 )
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.writes.conditional import Conditional
 from tests.sim.checks.story import Broken
 
@@ -99,7 +101,10 @@ class CommitBatches:
         cluster = self._cluster
         skew_ms = cluster.watch.ahead_ms + cluster.watch.lag_ms
         age_ms = (cluster.now_us - command.began_us) // 1_000 + 1 + skew_ms
-        holds = cluster.hosts[command.node].incarnation.latches.holds
+        node = cluster.hosts[command.node].incarnation
+        if node.peer_levels.lacking(FeatureLevel.BUFFERED_RUNS, node.topology.members):
+            return True
+        holds = node.latches.holds
         return age_ms > cluster.limits.max_skew_ms // 2 or any(x.lacks_majority for x in holds)
 
     def on_turn(self, node: NodeNumber, events: Sequence[Event], batch: WriteBatch) -> None:
