@@ -73,7 +73,7 @@ TYPED_CALLS = {
     "a hash's get": (HASH, lambda it, _: it.get("field 0"), 1),
     "a hash's items": (HASH, lambda it, _: items(it), 1),
     "a sorted set's put": (SORTED_SET, lambda it, number: it.put("member 0", 10 + number), 2),
-    "a sorted set's incr": (SORTED_SET, lambda it, _: it.incr("member 0", 1), 6),
+    "a sorted set's incr": (SORTED_SET, lambda it, _: it.incr("member 0", 1), 5),
     "append": (LIST, lambda it, _: it.append(b"job"), 2),
     "popleft": (LIST, lambda it, _: it.popleft(), 3),
 }
