@@ -52,8 +52,9 @@ from kvnode.redis.values.commits import (
     COMMIT_BYTES_MAX,
     COMMIT_WRITES_MAX,
     commit,
+    in_stages,
     repeat_overtaken,
-    replicas_of,
+    within_limits,
 )
 from kvnode.redis.values.draft_scans import MemberDrafts, for_store, overlaid
 from kvnode.redis.values.drafts import OVERWRITES, Address, Draft
@@ -439,29 +440,16 @@ class WriteBuffer:
 
     def _commits(self) -> Iterator[list[Write]]:
         """Divide the drafts into commits, which is usually just one."""
-        writes: list[Write] = []
-        replicas: set[frozenset[int]] = set()
-        """Those of `writes`, if there are followers."""
-        now_ms, size = self.session.now_ms(), 0
+        now_ms = self.session.now_ms()
+        writes = [draft.as_write(now_ms) for draft in self._drafts.values() if draft.is_changed]
 
-        for address, draft in self._drafts.items():
-            if draft.is_changed:
-                if self._manifests:
-                    self._manifests.discard((address, draft.shown(now_ms).value or b""))
-                write = draft.as_write(now_ms)
-                size += (own := len(write.collection) + len(write.key) + len(write.operation.value))
-                must_wait = len(writes) == COMMIT_WRITES_MAX or size > COMMIT_BYTES_MAX
-                if self._followers:
-                    replicas.add(replicas_of(self.session, write))
-                    name = write.keyspace, write.collection or write.key
-                    must_wait |= len(replicas) > 1 and name in self._followers
-                if writes and must_wait:
-                    yield writes
-                    writes, size, replicas = [], own, {replicas_of(self.session, write)}
-                writes.append(write)
-
-        if writes:
-            yield writes
+        stages = in_stages(self.session, writes, self._followers) if self._followers else [writes]
+        for stage in stages:
+            for some in within_limits(stage):
+                for write in some if self._manifests else ():
+                    shown = self._drafts[address := _address(write)].shown(now_ms)
+                    self._manifests.discard((address, shown.value or b""))
+                yield some
 
     def _commit(self, writes: list[Write]) -> Steps[None]:
         session, host, is_first = self.session, self.session.host, not self.has_stored

@@ -7,7 +7,8 @@ which acknowledgements are enough, and makes the rare writes that must follow.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
+from itertools import chain
 
 from kvnode.core.constants import WRITE_ID_BYTES
 from kvnode.core.messages.events import Failure
@@ -29,6 +30,36 @@ COMMIT_BYTES_MAX = 4 << 20
 """The most bytes of keys and values in one commit, unless it has only one record."""
 
 _FIELD = MEMBER_MARK + KeyType.HASH.letter
+
+
+def within_limits(writes: list[Write]) -> Iterator[list[Write]]:
+    """Divide writes, in their order, into as few commits as they fit into."""
+    start = size = 0
+    for at, write in enumerate(writes):
+        size += (own := len(write.collection) + len(write.key) + len(write.operation.value))
+        if at - start == COMMIT_WRITES_MAX or (at > start and size > COMMIT_BYTES_MAX):
+            yield writes[start:at]
+            start, size = at, own
+    if writes:
+        yield writes[start:]
+
+
+def in_stages(
+    session: Session, writes: list[Write], followers: Container[tuple[str, bytes]]
+) -> list[list[Write]]:
+    """Divide writes so that no write of a follower, which is a key, can overtake an earlier one.
+
+    Writes with the same replicas stay together, unless two followers would wait for each other.
+    """
+    stages: list[dict[frozenset[int], list[Write]]] = [{}]
+    for write in writes:
+        replicas, stage = _replicas_of(session, write), stages[-1]
+        if (write.keyspace, write.collection or write.key) not in followers:
+            stage = next((each for each in reversed(stages) if replicas in each), stage)
+        elif stage.keys() - {replicas}:
+            stages.append(stage := {replicas: stage.pop(replicas, [])})
+        stage.setdefault(replicas, []).append(write)
+    return [[*chain(*stage.values())] for stage in stages]
 
 
 def commit(
@@ -90,8 +121,8 @@ def repeat_overtaken(
         raise CommandError(f"a write has met a newer one: {error}", "UNCERTAIN") from None
 
 
-def replicas_of(session: Session, write: Write) -> frozenset[int]:
-    """Return the nodes that store a write. A commit is atomic only where these are equal."""
+def _replicas_of(session: Session, write: Write) -> frozenset[int]:
+
     topology = session.host.node.topology
     if (keyspace := topology.keyspace(write.keyspace)) is None:
         return frozenset()

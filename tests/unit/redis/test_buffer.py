@@ -8,7 +8,7 @@ import pytest
 from kvnode.core.requests.latches.requester import Protection, _protect
 from kvnode.redis.isolation import runs, scripts
 from kvnode.redis.procedures.steps import wait
-from kvnode.redis.values import buffer
+from kvnode.redis.values import buffer, commits
 from kvnode.runtime.clients.requests import ConditionalCall, Read, Write
 from kvproto.formats.conditional import Action
 from kvproto.formats.reserved import HIDDEN_KEY_MARK
@@ -118,6 +118,8 @@ async def test_all_writes_are_stored_in_one_commit(site, monkeypatch, commands):
         (["RENAME h new"], ["new", "h"]),
         (["MULTI", "HSET h f 2", "SADD s c", "RPUSH l h", "ZREM z a", "EXEC"], ["h s", "l z"]),
         (["MULTI", "RPUSH l a b", "HSET h f 2", "EXEC"], ["h l"]),
+        (["MULTI", "HSET h f 2", "RPUSH l h", "HSET h g 2", "RPUSH l g", "EXEC"], ["h", "l"]),
+        (["MULTI", "RPUSH l a", "RPUSH m b", "RPUSH l c", "EXEC"], ["l", "m", "l"]),
     ],
     ids=str,
 )
@@ -125,7 +127,7 @@ async def test_pushes_and_moves_wait_for_other_replicas(site, monkeypatch, comma
     redis = site.connect()
     for line in SET_UP:
         await redis(*line.split())
-    monkeypatch.setattr(buffer, "replicas_of", lambda _, x: (x.keyspace, x.collection or x.key))
+    monkeypatch.setattr(commits, "_replicas_of", lambda _, x: (x.keyspace, x.collection or x.key))
     batches = record_steps(site, monkeypatch)
     await redis.pipeline(*commands)
     stored = [sorted({(x.collection or x.key).decode() for x in batch}) for batch in batches]
@@ -181,7 +183,7 @@ async def test_scans_and_counts_of_a_large_key_include_the_buffer(site):
 
 
 async def test_a_transaction_above_the_limit_of_a_commit_is_stored_in_several(site, monkeypatch):
-    monkeypatch.setattr(buffer, "COMMIT_WRITES_MAX", 4)
+    monkeypatch.setattr(commits, "COMMIT_WRITES_MAX", 4)
     monkeypatch.setattr(buffer, "RUN_WRITES_MAX", 10)
     redis, batches = site.connect(), record_steps(site, monkeypatch)
     lines = [line for each in range(9) for line in (f"RPUSH l {each}", f"ZINCRBY z 1 {each % 5}")]
