@@ -76,6 +76,8 @@ class ClientWrite(NamedTuple):
     moment: Moment = PRESENT
     commit: int = 0
     """The number of the write's commit (kvnode.core.base.commits), or 0."""
+    starts_by_us: int = 0
+    """If set, this node refuses the commit after that time. It is never sent to another node."""
 
 
 class Site(NamedTuple):

@@ -454,13 +454,21 @@ class WriteBuffer:
     def _commit(self, writes: list[Write]) -> Steps[None]:
         session, host, is_first = self.session, self.session.host, not self.has_stored
         is_unrelated = self.has_unrelated_members and all(each.collection for each in writes)
+        # Peers drop the latches of a node that is silent for this long.
+        ends_us = (
+            now_us() + 1_000 * host.limits.silence_ms if self.is_run and self.may_restart else 0
+        )
         try:
             if is_unrelated:
                 results = yield from write_all(writes)
             else:
-                results = yield from commit(session, writes, needs_majority=self.needs_majority)
+                results = yield from commit(
+                    session, writes, needs_majority=self.needs_majority, starts_by_us=ends_us
+                )
         except CommandError as error:
             self.has_stored |= error.code == "UNCERTAIN"
+            if 0 < ends_us <= now_us() and self.may_restart and error.code in NOT_APPLIED:
+                raise StartAgain from None
             if error.cause is ErrorCode.UNKNOWN_KEYSPACE and self.may_restart:  # noqa: SIM102
                 if all(host.node.topology.keyspace(each.keyspace) for each in writes):
                     raise StartAgain from None  # A flush has ended the generation that it has read.

@@ -63,11 +63,17 @@ def in_stages(
 
 
 def commit(
-    session: Session, writes: Sequence[Write], *, needs_majority: bool = False
+    session: Session,
+    writes: Sequence[Write],
+    *,
+    needs_majority: bool = False,
+    starts_by_us: int = 0,
 ) -> Steps[list[WriteResult]]:
     """Store writes of different records together, and return their results.
 
     With `needs_majority`, a majority of each key's own replicas in all regions must store them.
+    With `starts_by_us`, several writes are refused if this node has not begun them by that time.
+
 
     Raises:
         CommandError: A write failed. The code is UNCERTAIN if any write may have been applied.
@@ -76,8 +82,9 @@ def commit(
         writes = [_for_majority(session, each) for each in writes]
     if len(writes) > 1:
         number = next(session.host.commit_numbers)
-        writes = [each._replace(commit=number) for each in writes]
+        writes = [each._replace(commit=number, starts_by_us=starts_by_us) for each in writes]
     results = yield [*writes]
+
     if Failure in map(type, results):
         failures = [each for each in results if type(each) is Failure]
         worst = max(failures, key=lambda failure: failure.outcome)
@@ -154,10 +161,10 @@ def _reach_majorities(
         name = token(keyspace.name, write.collection or write.key)
         partition = partition_of(name, topology.partition_bits)
         if not are_met(write_quorums(topology, partition, keyspace, session.scope()), result.acked):
-            regional.append(write._replace(w=0, consistency=""))
+            regional.append(write._replace(w=0, consistency="", starts_by_us=0))
         replicas = topology.current_replicas(partition, keyspace.n)
         if not are_met(needed := [Quorum(replicas, majority(len(replicas)))], result.acked):
-            weak.append((write._replace(w=keyspace.n), needed, result.acked))
+            weak.append((write._replace(w=keyspace.n, starts_by_us=0), needed, result.acked))
     if regional and topology.is_multi_region:
         yield [*regional]  # As in a Paxos round, the caller's region gets them too if it can.
     # A fallback node was faster than a replica, but the next command reads only the replicas.

@@ -291,7 +291,8 @@ class _Preparer:
         return validator.build_write(
             op_id, keyspace, request.key, request.collection, request.w, self._deadline_us,
             request.context, write_id, timestamp, request.generation, operation, scope,
-            request.moment, request.commit,
+            request.moment, request.commit, request.starts_by_us,
+
         )  # fmt: skip
 
 

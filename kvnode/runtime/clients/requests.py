@@ -82,6 +82,8 @@ class Write(NamedTuple):
     commit: int = 0
     """If set, each replica stores all writes of the batch that have this number, or none."""
     moment: Moment = PRESENT
+    starts_by_us: int = 0
+    """As in `ClientWrite`."""
 
 
 class WriteResult(NamedTuple):

@@ -195,6 +195,8 @@ class Validator:
         deadline_us: Instant, context: bytes, write_id: bytes, timestamp: int, generation: int,
         operation: Operation, scope: Scope | None = None, moment: Moment = PRESENT,
         commit: int = 0,
+        starts_by_us: int = 0,
+
     ) -> ClientWrite:  # fmt: skip
         """Check the fields of a write, and return the core's operation.
 
@@ -233,7 +235,8 @@ class Validator:
             operation.expires_ms = 0 if is_lasting else expires_ms  # type: ignore[misc]
         return tuple.__new__(ClientWrite, (  # The constructor takes twice as long.
             op_id, stored_key, keyspace, w or keyspace.w, deadline_us, seen, write_id, timestamp,
-            operation, None, scope, moment, commit,
+            operation, None, scope, moment, commit, starts_by_us,
+
         ))  # fmt: skip
 
     def require_timely(self, began_ms: int, now_ms: int) -> None:

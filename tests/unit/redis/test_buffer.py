@@ -10,6 +10,7 @@ from kvnode.redis.isolation import runs, scripts
 from kvnode.redis.procedures.steps import wait
 from kvnode.redis.values import buffer, commits
 from kvnode.runtime.clients.requests import ConditionalCall, Read, Write
+from kvnode.runtime.clock import now_us
 from kvproto.formats.conditional import Action
 from kvproto.formats.reserved import HIDDEN_KEY_MARK
 from tests.support.clients.resp import Error, packed
@@ -228,6 +229,24 @@ async def test_a_latch_that_is_lost_during_the_commit_makes_the_run_uncertain(si
     monkeypatch.setattr(buffer, "commit", losing)
     replies = await site.connect().pipeline("MULTI", "ZINCRBY z 1 a", "EXEC")
     assert replies[-1].code == "UNCERTAIN"
+
+
+async def test_a_commit_that_a_stall_has_delayed_is_dropped_and_made_again(site, monkeypatch):
+    commit, attempts = buffer.commit, []
+
+    def stalling(session, writes, **options):
+        attempts.append(writes)
+        if len(attempts) == 1:
+            stall_us = 1_000 * session.host.limits.silence_ms
+            options["starts_by_us"] -= stall_us
+            monkeypatch.setattr(buffer, "now_us", lambda: now_us() + stall_us)
+        return commit(session, writes, **options)
+
+    monkeypatch.setattr(buffer, "commit", stalling)
+    redis = site.connect()
+    assert (await redis.pipeline("MULTI", "INCR n", "ZINCRBY z 1 a", "EXEC"))[-1] == [1, b"1"]
+    assert len(attempts) == 2
+    assert await redis.pipeline("GET n", "ZSCORE z a") == [b"1", b"1"]
 
 
 async def test_messages_follow_the_commit_and_a_stopped_script_sends_none(site):

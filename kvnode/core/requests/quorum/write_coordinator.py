@@ -55,7 +55,7 @@ from kvnode.core.requests.quorum.collection_check import CollectionCheck, Scans
 from kvnode.core.requests.quorum.forwards import Forwards
 from kvnode.core.requests.quorum.operations import Operations
 from kvnode.core.requests.quorum.read import Then
-from kvnode.core.requests.quorum.refusals import refuse, refuse_skew, refused
+from kvnode.core.requests.quorum.refusals import refuse, refuse_late, refuse_skew, refused
 from kvnode.core.requests.quorum.replication import Replication
 from kvnode.core.requests.quorum.routes import WriteRoute
 from kvnode.core.requests.quorum.size_limit import limit_refusal
@@ -81,6 +81,7 @@ _NO_REPLICA = (ErrorCode.UNAVAILABLE, "no replica of the key is reachable")
 _UNREADABLE = (ErrorCode.CORRUPT_DATA, "the key's record on this node is damaged")
 _UNCHECKED = (ErrorCode.UNAVAILABLE, "this node is still catching up with the key's other replicas")
 _WRONG_NODE = (ErrorCode.STALE_EPOCH, "the key belongs to other nodes, which are reachable")
+_STALLED = "this node has stalled since it checked the latches of the commit"
 _READ_FAILED = (
     ErrorCode.UNAVAILABLE,
     "read quorum not met: too few replicas returned the key's current record",
@@ -342,6 +343,10 @@ class WriteCoordinator:
         in_flight = 0 if origin == -replica.number else len(ops.table)
         if self._refuse_at_once(origin, writes, in_flight):
             return
+        if 0 < writes[0].starts_by_us <= ops.now:
+            self._refuse_all(origin, writes, refuse_late(writes[0], _STALLED))
+            return
+
         writes = [ops.with_current_keyspace(write) for write in writes]
         own = [write for write in writes if ops.routes.of_write(write).is_holder]
         why = None
