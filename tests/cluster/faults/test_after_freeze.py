@@ -94,7 +94,7 @@ def test_the_unread_commands_of_a_departed_redis_client_get_errors(cluster, db):
 
 
 def test_a_command_that_waited_for_its_latch_during_a_freeze_gets_an_error(cluster, db):
-    hold = "redis.call('SET', KEYS[2], 'yes') repeat until redis.call('GET', KEYS[1])"
+    hold = "redis.call('SET', KEYS[2], 'yes', 'NX') repeat until redis.call('GET', KEYS[1])"
     with RespClient(cluster.node("n2").address) as holder, connect(cluster) as waiter:
         holder.socket.sendall(packed("EVAL", hold, 2, "busy", "held"))
         until(lambda: db.get("held"), what="the script")
@@ -111,7 +111,7 @@ def test_a_command_that_waited_for_its_latch_during_a_freeze_gets_an_error(clust
 
 def test_a_running_command_of_a_departed_redis_client_writes_nothing_more(cluster, db):
     script = """
-        redis.call('SET', KEYS[1], 'first')
+        redis.call('SET', KEYS[1], 'first', 'NX') -- This is stored at once.
         repeat until redis.call('GET', KEYS[1]) ~= 'first'
         redis.call('SET', KEYS[2], 'late')
     """
