@@ -585,6 +585,8 @@ class ReadOp:
         fx.wake(self, self._phase_ends_us)
 
     def _fail(self, fx: Effects, code: ErrorCode, why: str, now: Instant) -> None:
+        if code is ErrorCode.UNAVAILABLE and self.replies.has_expired():
+            code, why = ErrorCode.TIMEOUT, "the deadline passed"
         usable, r = self.replies.usable, self.request.r
         if usable < r:
             # A read fails as soon as r is out of reach, even if a healthy replica has yet to reply.

@@ -138,6 +138,14 @@ class ReadReplies:
             self._forget(node)
             self.add(node, reply, after_us)
 
+    def has_expired(self) -> bool:
+        """Return whether a node has refused the read because its deadline had passed.
+
+        That can happen just before the coordinator's own deadline, because requests carry their
+        remaining time in whole milliseconds.
+        """
+        return Status.REFUSED_LATE.name.lower() in self.failed.values()
+
     def is_behind(self, node: NodeNumber) -> bool:
         """Return whether a replica has responded that another node may hold hints for it."""
         return node in self.answered and self.answered[node].is_behind

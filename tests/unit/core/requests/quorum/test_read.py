@@ -680,12 +680,28 @@ def test_a_read_fails_as_soon_as_r_is_out_of_reach() -> None:
     assert answers == ["abstained", "abstained", "pending"]
 
 
-@pytest.mark.parametrize("status", [Status.REFUSED_LATE, Status.REFUSED_LOAD])
-def test_late_or_overloaded_replicas_are_not_reported_as_corrupt(status: Status) -> None:
+def test_overloaded_replicas_are_not_reported_as_corrupt() -> None:
     read = Reading()
-    read.refuse(1, status)
-    read.refuse(2, status)
+    read.refuse(1, Status.REFUSED_LOAD)
+    read.refuse(2, Status.REFUSED_LOAD)
     assert read.fx.failure.code is ErrorCode.UNAVAILABLE
+
+
+@pytest.mark.parametrize("other", [Status.REFUSED_LATE, Status.REFUSED_LOAD])
+def test_read_times_out_if_it_needs_a_replica_that_it_reached_too_late(other: Status) -> None:
+    read = Reading()
+    read.refuse(1, Status.REFUSED_LATE)
+    read.refuse(2, other)
+    assert read.fx.failure.code is ErrorCode.TIMEOUT
+
+
+def test_read_goes_on_without_a_replica_that_it_reached_too_late() -> None:
+    read = Reading()
+    read.refuse(1, Status.REFUSED_LATE)
+    read.receive(2, NEW)
+    read.receive(3, NEW)
+    assert read.fx.value == b"b1"
+
 
 
 def test_unproven_replica_does_not_count_towards_r_but_its_record_is_merged() -> None:
