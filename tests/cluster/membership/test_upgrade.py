@@ -13,7 +13,7 @@ import subprocess
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -21,6 +21,11 @@ import pytest
 import kvclient
 import kvnode
 from kvnode.cli.cluster.local import LocalCluster
+from kvnode.core.base.batch import Family
+from kvnode.core.versions.paxos_note import is_rewrite
+from kvnode.core.versions.record import decode
+from kvnode.storage.engine import open_read_only
+from kvnode.storage.port import scan_all
 from kvproto import kv_pb2
 from tests.support.clients.resp import RespClient, packed
 from tests.support.processes import upgrade_client
@@ -321,7 +326,59 @@ return number
 """
 
 
+REWRITE = """
+local score = redis.call('ZINCRBY', KEYS[1], 1, 'ada')
+redis.call('ZADD', KEYS[1], 'NX', -1, 'guest')
+local popped = redis.call('ZPOPMIN', KEYS[1])
+return {score, popped[1], redis.call('HSETNX', KEYS[2], 'first', score)}
+"""
+
+
+def has_rewrites(nodes: Nodes, name: str) -> bool:
+    """Return whether a stopped node stores a version whose extension 0.8.0 does not know."""
+    with closing(open_read_only(nodes.store(name))) as store:
+        records = [decode(key, data) for key, data in scan_all(store, Family.RECORDS)]
+    return any(is_rewrite(one.extension) for record in records for one in record.versions)
+
+
+def test_members_that_a_script_has_rewritten_work_at_every_step_of_a_downgrade(
+    released: Released,
+) -> None:
+
+    nodes = released(start=False)
+    before = nodes.local
+    nodes.local = LocalCluster(before.directory)
+    nodes.start()
+    nodes.local, score = before, 0
+    for downgraded in ("", *nodes.ids):
+        if downgraded:
+            nodes.stop(downgraded)
+            assert has_rewrites(nodes, downgraded)
+
+            nodes.start(downgraded)
+        nodes.wait_linked()
+        for name in nodes.ids:
+            with RespClient(nodes.node(name).address) as redis:
+                assert redis("ZINCRBY", "ranks", 1, "ada") == b"%d" % (score + 1)
+                reply = redis("EVAL", REWRITE, 2, "ranks", "facts")
+                assert reply == [b"%d" % (score + 2), b"guest", int(not score)]
+                score += 2
+                if not downgraded:  # These keys stay as today's version has written them.
+                    redis("EVAL", REWRITE, 2, f"ranks:{name}", f"facts:{name}")
+    assert {*versions(nodes).values()} == {LATEST.reports}
+    with nodes.client(timeout=20) as db:
+        assert [*db.sorted_set("ranks").items()] == [(b"ada", score)]
+        assert db.hash("facts")["first"] == b"2"
+        for name in nodes.ids:
+            ranks = db.sorted_set(f"ranks:{name}")
+            assert [*ranks.items()] == [(b"ada", 1)]
+            assert ranks.incr("ada") == 2
+            assert db.hash(f"facts:{name}").setdefault("first", b"other") == b"1"
+    assert_no_node_crashed(nodes)
+
+
 class RedisWorker:
+
     """Uses keys of its own, so that each command has one right reply, and one shared counter."""
 
     def __init__(self, name: str) -> None:
