@@ -378,7 +378,6 @@ def test_members_that_a_script_has_rewritten_work_at_every_step_of_a_downgrade(
 
 
 class RedisWorker:
-
     """Uses keys of its own, so that each command has one right reply, and one shared counter."""
 
     def __init__(self, name: str) -> None:

@@ -703,7 +703,6 @@ def test_read_goes_on_without_a_replica_that_it_reached_too_late() -> None:
     assert read.fx.value == b"b1"
 
 
-
 def test_unproven_replica_does_not_count_towards_r_but_its_record_is_merged() -> None:
     read = Reading()
     read.receive(1, NEW, status=Status.UNPROVEN)
