@@ -290,21 +290,8 @@ class Outgoing(Generic[MessageT]):
         """Write or schedule a frame if one is due. Call this when responses have arrived."""
         if self._queue and not self._is_due:
             outstanding, limits = self._outstanding(), self._limits
-            waiter, writer = self._waiter, self._writer
-            if (
-                outstanding <= 1
-                # Only `run` writes a large frame, because it may have to wait for the stream.
-                and self._bytes <= limits.bulk_bytes
-                and waiter is not None
-                and not waiter.done()
-                and writer is not None
-                and writer.is_writable
-            ):
-                writer.write_nowait(self._encode(self._take()))
-                if self._charged:
-                    self._release()
-                if self._queue:
-                    self.flush()
+            if outstanding <= 1:
+                self.write_now()
             elif (
                 2 * (len(self._queue) + self._more) >= outstanding
                 or self._bytes >= limits.frame_bytes
@@ -317,6 +304,18 @@ class Outgoing(Generic[MessageT]):
         # Even with an empty queue, the last response may just have been sent on another stream.
         if self._progress is not None and not self._progress.done():
             self._progress.set_result(None)
+
+    def write_now(self) -> None:
+        """Write the queued messages within this call if possible, and otherwise as `flush` does."""
+        writer = self._writer
+        # Only `run` writes a large frame, because it may have to wait for the stream.
+        is_small = bool(self._queue) and self._bytes <= self._limits.bulk_bytes
+        if is_small and not self._is_writing and writer is not None and writer.is_writable:
+            writer.write_nowait(self._encode(self._take()))
+            if self._charged:
+                self._release()
+        if self._queue:
+            self.flush()
 
     def flush(self) -> None:
         """Write the queued messages as soon as the stream accepts them."""

@@ -103,6 +103,10 @@ def payload(message: Any) -> int:  # any PeerMessage; mypy is slow on such a lar
     return 64
 
 
+class _LateFrame(Exception):
+    """A frame was encoded after its time limit, and must not be written."""
+
+
 class SendQueue(Protocol):
     """Turns a link's messages into frames, with `Link.encode`, and writes them to its stream."""
 
@@ -115,6 +119,9 @@ class SendQueue(Protocol):
 
     def poll(self) -> None:
         """Check again whether a frame is due, because responses have arrived."""
+
+    def write_now(self) -> None:
+        """Write the queued messages within this call if possible, and otherwise soon."""
 
     def force_frame(self, *, at_once: bool = False) -> None:
         """Write a frame even if no message is queued. See `Outgoing.force_frame`."""
@@ -216,6 +223,10 @@ class Link:
         data = peer.codec.encode(frame, messages)
         if peer.is_remote:
             peer.codec.sent_bytes[peer.region] += len(data)
+        if by_us := peer.frame_by_us:
+            peer.frame_by_us = 0
+            if by_us <= peer.pump.clock.now_us():
+                raise _LateFrame
         return data
 
 
@@ -264,6 +275,8 @@ class Peer:
         """What the next heartbeat must also carry (kvnode.runtime.peers.announcements)."""
         self.link = Link(self, LINK)
         self.bulk = Link(self, BULK)
+        self.frame_by_us = 0
+        """During `send_now`, the time limit of the first frame."""
         self.in_flight = InFlight()
         self.publications = PublicationQueue(pump.clock, self.bulk.request_frame)
         self.calls = OutgoingCalls(pump.clock, self.bulk.request_frame)
@@ -308,6 +321,29 @@ class Peer:
             self.link.push(messages, sum(sizes))
         if not self.in_flight.is_empty:
             self._detector.on_requests(self.number, self._clock.now_us())
+
+    def send_now(self, requests: list[PeerMessage], by_us: int) -> bool:
+        """Write requests to the socket within this call, as far as it takes them.
+
+        Returns False, and never sends them, if `by_us` is set and has passed. The time is checked
+        last when the frame is encoded, so a pause of the process can hardly follow the check.
+        """
+        if 0 < by_us <= self._clock.now_us():
+            return False
+        queues = [each.outgoing for each in (self.link, self.bulk) if each.outgoing is not None]
+        self.frame_by_us = by_us
+        try:
+            self.send(requests)
+            for queue in queues:
+                queue.write_now()
+        except _LateFrame:
+            for queue in queues:  # The frame had other messages too, which are now lost.
+                queue.close()
+            self.end("this node has stalled while it sent a commit")
+            return False
+        finally:
+            self.frame_by_us = 0
+        return True
 
     def send_calls(self, frame: peer_pb2.PeerFrame) -> None:
         """Add the waiting calls to a frame. They may be the only requests to a remote peer.

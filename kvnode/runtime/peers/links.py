@@ -168,6 +168,10 @@ class Links:
         elif (peer := self.peers.get(node)) is not None:
             peer.send(messages)
 
+    def send_now(self, node: NodeNumber, requests: list[PeerMessage], by_us: int) -> bool:
+        """Do as `Peer.send_now`. The requests are dropped if there is no link to the node."""
+        return (peer := self.peers.get(node)) is None or peer.send_now(requests, by_us)
+
     def publication_queues(self) -> list[PublicationQueue]:
         """Return the queues for published messages of the linked peers."""
         return [peer.publications for peer in self.peers.values() if peer.link.is_open]

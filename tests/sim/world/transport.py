@@ -142,6 +142,8 @@ class SendQueue:
     def poll(self) -> None:
         """Do nothing, because nothing is ever queued."""
 
+    write_now = poll
+
     def close(self) -> None:
         """Do nothing, because nothing is ever queued."""
 

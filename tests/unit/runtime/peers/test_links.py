@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import chain, repeat
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -293,3 +294,43 @@ async def test_interleaved_commits_each_travel_in_one_frame_on_one_stream() -> N
         assert sorted((kind, list(frame.writes.id)) for kind, frame in frames) == [
             ("Bulk", [1, 3]), ("Link", [2, 5]), ("Link", [4]),
         ]  # fmt: skip
+
+
+async def with_requests_in_flight(rig: Rig, count: int) -> None:
+    """Wait until the link has written a frame, and leave some requests unanswered."""
+    await rig.up()
+    rig.links.send(2, [write(0)])
+    await rig.other.next_request()
+    rig.peer.in_flight.begin(map(write, range(10, 10 + count)), is_bulk=False)
+
+
+@pytest.mark.parametrize("in_flight", [0, 50])
+async def test_send_now_writes_its_frame_within_the_call(in_flight) -> None:
+    async with Rig() as rig:
+        await with_requests_in_flight(rig, in_flight)
+        assert rig.links.send_now(2, [write(1)], now_us() + 60_000_000)
+        assert rig.peer.link.outgoing.is_idle
+        assert list((await rig.other.next_request())[1].writes.id) == [1]
+
+
+async def test_send_now_drops_late_requests_and_keeps_the_link() -> None:
+    async with Rig() as rig:
+        await rig.up()
+        assert not rig.links.send_now(2, [write(1)], now_us())
+        assert rig.links.send_now(2, [write(2)], 0)
+        assert list((await rig.other.next_request())[1].writes.id) == [2]
+
+
+@pytest.mark.parametrize("in_flight", [0, 50])
+async def test_send_now_drops_a_frame_that_a_pause_has_made_late(in_flight, monkeypatch) -> None:
+    async with Rig() as rig:
+        await with_requests_in_flight(rig, in_flight)
+        by_us = now_us()
+        with monkeypatch.context() as patch:
+            times = chain([by_us - 1], repeat(by_us))
+            patch.setattr(rig.peer.pump.clock, "now_us", lambda: next(times))
+            assert not rig.links.send_now(2, [write(1)], by_us)
+        assert await rig.events.next(PeerDown) == PeerDown(2)
+        assert await rig.events.next(PeerUp) == PeerUp(2)
+        rig.links.send(2, [write(2)])
+        assert list((await rig.other.next_request())[1].writes.id) == [2]
