@@ -8,8 +8,8 @@ once, and the `held` ones when the write-ahead log is durable.
 Messages to this node itself come back as events, so the local replica is a replica like any other.
 
 Invariants:
-- Nothing here performs I/O, apart from scans through `LocalStore`. The same events, stored data and
-  times give the same result.
+- Nothing here performs I/O, apart from scans through `LocalStore` and commits that leave through
+  the `Uplink`. The same events, stored data and times give the same result.
 - Turns are applied in the order in which they were planned.
 - A turn that only serves gets and puts calls no background service and no scan coordinator.
 """

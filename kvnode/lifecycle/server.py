@@ -364,6 +364,10 @@ class Server:
         """Send messages to a peer."""
         self._links.send(node, messages)
 
+    def to_peer_now(self, node: NodeNumber, requests: list[PeerMessage], by_us: int) -> bool:
+        """Send requests to a peer at once, or return False if it is too late."""
+        return self._links.send_now(node, requests, by_us)
+
     def to_client(self, session: SessionId, results: list[Result]) -> None:
         """Send results to a client."""
         self._clients.answer(session, results)

@@ -8,6 +8,7 @@ its own, and it gets time and timers from a `Clock`, so the simulator runs this 
 Invariants:
 - Turns run one at a time, and handle events in the order of their arrival.
 - A turn sends nothing before its batch is written, and no held message before the batch is durable.
+  Only the commit of a Redis transaction or script leaves earlier, through the core's `Uplink`.
 - An operation waits at most `read_wait_s` for another operation's record to be read from disk.
 - If the store is stalled or the disk is full, the batch is retried and all later turns wait. After
   `failover_ms` the node turns clients and peers away, so that they use other nodes.
@@ -90,6 +91,9 @@ class MessageSender(Protocol):
     def to_peer(self, node: NodeNumber, messages: list[PeerMessage]) -> None:
         """Send messages to another node. They are dropped if it is unreachable."""
 
+    def to_peer_now(self, node: NodeNumber, requests: list[PeerMessage], by_us: int) -> bool:
+        """Send requests to another node, as `Peer.send_now` in kvnode.runtime.peers.link does."""
+
     def to_client(self, session: SessionId, results: list[Result]) -> None:
         """Send results to a client. They are dropped if it has disconnected."""
 
@@ -168,6 +172,7 @@ class Pump:
         self._on_restored = on_restored
         self._on_blocked = on_blocked
         self.clock: Clock = clock or LoopClock()
+        node.coordinator.connect(sender.to_peer_now)
         self.cluster_time = ClusterTime(node.limits.max_skew_ms)
         self.scheduler = Scheduler(self.clock, self._run, node.next_wake, gap_us)
         self.on_busy: Callable[[Instant], None] | None = None

@@ -1,7 +1,7 @@
 """Issues dots: the (actor, counter) ids of the writes that this node coordinates.
 
-An actor's counters in a partition start at 1 and have no gaps, because a counter is consumed only
-once its write is stored. No dot ever identifies two writes.
+An actor's counters in a partition start at 1 and have no gaps, because a counter stays consumed
+only if its write is stored. No dot ever identifies two writes.
 
 A write's context covers all earlier writes of its actor to the same key. So an actor may continue
 only while its node can still find those writes. A new process is a new actor, and a running one
@@ -66,6 +66,11 @@ class DotIssuer:
         actor, counter = self._last.get(partition, self._start)
         if dot.actor == actor and dot.counter > counter:
             self._last[partition] = dot
+
+    def give_back(self, partition: Partition, dot: Dot) -> None:
+        """Undo the latest `spend`, whose write was neither stored nor sent."""
+        if self._last.get(partition) == dot:
+            self._last[partition] = Dot(dot.actor, dot.counter - 1)
 
     def written(self) -> list[Partition]:
         """Return the partitions whose current actor has a write."""

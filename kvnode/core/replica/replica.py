@@ -14,7 +14,8 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import NamedTuple, assert_never
 
 from kvnode.core.base.codes import NEW_WRITES
@@ -123,7 +124,14 @@ class AppliedWrite(NamedTuple):
         return Change(record, record.versions[0], self.kind)
 
 
-_NOT_STORED = AppliedWrite(_NOTHING, _WRITE, 0, None)
+class PreparedWrite(NamedTuple):
+    """A client's write whose new record is known, but not stored yet."""
+
+    key: StorageKey
+    applied: AppliedWrite
+    store: Callable[[], object]
+    dot: Dot | None
+    """The dot that the write has consumed, if any."""
 
 
 class Replica(RecordStore):
@@ -327,13 +335,8 @@ class Replica(RecordStore):
 
     # ---- as the coordinator --------------------------------------------------------------
 
-    def coordinate(
-        self, write: ClientWrite, now: Instant, *, is_dry_run: bool = False
-    ) -> AppliedWrite | None:
+    def coordinate(self, write: ClientWrite, now: Instant) -> AppliedWrite | None:
         """Apply a client's write to this node's record, and store the result.
-
-        A dry run only shows whether the write can be applied now, and returns a placeholder if so.
-        It stores nothing but the versions that the write's read has found on other replicas.
 
         Returns:
             The applied write, or None if the other replicas must be read first.
@@ -341,13 +344,56 @@ class Replica(RecordStore):
         Raises:
             InvalidWrite, RecordLimitExceeded, UnreadableRecord: The write was not applied.
         """
+        if (single := self._change_single(write, now)) is not None:
+            return self._store_single(write.key, *single)
+        found = self._change(write, now)
+        return None if found is None else self._store_change(write, *found, now)
+
+    def prepare(self, write: ClientWrite, now: Instant) -> PreparedWrite | None:
+        """Do as `coordinate`, but store only the versions that the write's read has found.
+
+        The caller must pass the result to `store_prepared` or `withdraw` before anything else uses
+        the key, and before any write that is not prepared gets a dot.
+        """
+        key = write.key
+        store: Callable[[], object]
+        if (single := self._change_single(write, now)) is not None:
+            applied, dot, _ = single
+            store = partial(self._store_single, key, *single)
+        elif (found := self._change(write, now)) is not None:
+            change, store = found[0], partial(self._store_change, write, *found, now)
+            if change.kind is _WRITE:
+                change = self._with_own_vote(write, change, now)
+            if not fits(change.record):
+                raise RecordLimitExceeded(measure(change.record))
+            applied, dot = AppliedWrite.of(change, encode(key, change.record)), change.version.dot
+        else:
+            return None
+        is_new = dot == self._issuer.next(partition := self._partition(key))
+        self._issuer.spend(partition, dot)
+        return PreparedWrite(key, applied, store, dot if is_new else None)
+
+    def store_prepared(self, prepared: PreparedWrite) -> bool:
+        """Store a prepared write, which other nodes may have by now. Return whether that worked."""
+        try:
+            prepared.store()
+        except (RecordLimitExceeded, UnreadableRecord):
+            self._issuer.retire(self._partition(prepared.key))
+            return False
+        return True
+
+    def withdraw(self, prepared: Sequence[PreparedWrite]) -> None:
+        """Drop the latest prepared writes, which no other node may have."""
+        for each in reversed(prepared):
+            if each.dot is not None:
+                self._issuer.give_back(self._partition(each.key), each.dot)
+
+    def _change(self, write: ClientWrite, now: Instant) -> tuple[Change, Record] | None:
+        """Return a write's change and the record that it changes, or None if it must read first."""
         key, operation, now_ms = write.key, write.operation, write.moment.at_ms or self.wall_ms
         # A full disk accepts a delete, but not the counter that the delete may turn out to have
         # missed. Repeating the delete would therefore never reset the counter.
         may_miss_counter = self.refuses is not None and operation.frees_space
-        is_usual = now < write.deadline_us and not may_miss_counter
-        if is_usual and (applied := self._coordinate_single(write, now_ms, is_dry_run)) is not None:
-            return applied
         mine = self.peek(key)
         if (change := operation.earlier_attempt(write, mine)) is None:
             is_doubtful = type(operation) is Increment and self._may_be_superseded(key, mine)
@@ -363,14 +409,14 @@ class Replica(RecordStore):
                 self._require_older_members(write, mine)
             if (change := operation.apply(write, mine, self.site(key, at_ms=now_ms))) is None:
                 return None
-        if is_dry_run:
-            if change.kind is _WRITE:
-                check_share(change.record, change.version, write.keyspace)
-            if not fits(change.record):
-                raise RecordLimitExceeded(measure(change.record))
-            return _NOT_STORED
+        return change, mine
+
+    def _store_change(
+        self, write: ClientWrite, change: Change, mine: Record, now: Instant
+    ) -> AppliedWrite:
+        key = write.key
         if change.kind is _WRITE:
-            return self._store_own(write, change, now, was_open=is_open(mine))
+            return self._store_own(key, self._with_own_vote(write, change, now), mine)
         if change.record is not mine:
             self._repair_own(write, change.record, now)
             # The fast path of a repair does not expect a dot of this node.
@@ -411,26 +457,27 @@ class Replica(RecordStore):
         self._issuer.spend(self._partition(key), version.dot)
         self.clock.observe(version.timestamp, self.wall_ms)
 
-    def _store_own(
-        self, write: ClientWrite, change: Change, now: Instant, *, was_open: bool
-    ) -> AppliedWrite:
-        """Store a write that this node coordinates.
-
-        If the deadline has not passed, the write also gets this node's vote, which reads use to
-        choose among siblings.
+    def _with_own_vote(self, write: ClientWrite, change: Change, now: Instant) -> Change:
+        """Check the siblings of a write that this node coordinates, and vote for the write if its
+        deadline has not passed. Reads use the votes to choose among siblings.
         """
-        key, record, version = write.key, change.record, change.version
+        record, version = change.record, change.version
         check_share(record, version, write.keyspace)
         if now < write.deadline_us:
             record = with_vote(record, Vote(self.number, version.dot))
+        return Change(record, version)
+
+    def _store_own(self, key: StorageKey, change: Change, mine: Record) -> AppliedWrite:
+        """Store a write that this node coordinates, in place of the record `mine`."""
+        record, version = change.record, change.version
         kept = limit_siblings(self, key, record, version)
-        encoded = self.store(key, kept, was_open=was_open)
+        encoded = self.store(key, kept, was_open=is_open(mine))
         if kept is not record:
             # Send the record with the siblings that exceeded the limit, so that the other replicas
             # copy those siblings to their conflict logs too.
             encoded = encode(key, record)
         self._note_version(key, version)
-        return AppliedWrite.of(Change(record, version), encoded)
+        return AppliedWrite.of(change, encoded)
 
     def store_proposal(self, key: StorageKey, before: Record, proposal: Record) -> Encoded:
         """Replace the local record, `before`, with this node's proposal of a conditional write."""
@@ -675,12 +722,12 @@ class Replica(RecordStore):
             return False
         return not (self._dropped and self.is_dropped(key))
 
-    def _coordinate_single(
-        self, write: ClientWrite, now_ms: int, is_dry_run: bool
-    ) -> AppliedWrite | None:
-        """Apply a client's write on the fast path. Return None, and change nothing, otherwise."""
-        key, operation = write.key, write.operation
-        if not self._may_take_fast_path(key):
+    def _change_single(
+        self, write: ClientWrite, now: Instant
+    ) -> tuple[AppliedWrite, Dot, Single | None] | None:
+        """Return a client's write with its dot and the old record, if it can take the fast path."""
+        key, operation, now_ms = write.key, write.operation, write.moment.at_ms or self.wall_ms
+        if now >= write.deadline_us or not self._may_take_fast_path(key):
             return None
         mine, partition = None, self._partition(key)
         if (data := self._records[key]) and (mine := parse_single(key, data)) is None:
@@ -694,15 +741,18 @@ class Replica(RecordStore):
         dot = self._issuer.next(partition)
         if (result := fast_path.apply_at_coordinator(write, mine, dot, votes, now_ms)) is None:
             return None
-        if is_dry_run:
-            return _NOT_STORED
         version, encoded = result
-        new = parse_single(key, encoded, True)
+        return _new(AppliedWrite, (encoded, kind, 0, None, operation.number_in(version))), dot, mine
+
+    def _store_single(
+        self, key: StorageKey, applied: AppliedWrite, dot: Dot, mine: Single | None
+    ) -> AppliedWrite:
+        new, partition = parse_single(key, applied.encoded, True), self._partition(key)
         assert new is not None
         self.node_clock.add(partition, dot)
         self._issuer.spend(partition, dot)
-        self._commit_single(key, mine, new, encoded)
-        return _new(AppliedWrite, (encoded, kind, 0, None, operation.number_in(version)))
+        self._commit_single(key, mine, new, applied.encoded)
+        return applied
 
     def _votes_after_read(self, write: ClientWrite, mine: Single | None) -> bytes | None:
         """Return the votes that a touch keeps, if its read has found no new version."""

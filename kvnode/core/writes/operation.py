@@ -77,7 +77,7 @@ class ClientWrite(NamedTuple):
     commit: int = 0
     """The number of the write's commit (kvnode.core.base.commits), or 0."""
     starts_by_us: int = 0
-    """If set, this node refuses the commit after that time. It is never sent to another node."""
+    """If set, this node refuses the commit unless it can send it by then. Peers do not get it."""
 
 
 class Site(NamedTuple):

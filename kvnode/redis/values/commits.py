@@ -72,8 +72,7 @@ def commit(
     """Store writes of different records together, and return their results.
 
     With `needs_majority`, a majority of each key's own replicas in all regions must store them.
-    With `starts_by_us`, several writes are refused if this node has not begun them by that time.
-
+    With `starts_by_us`, several writes are refused if this node has not sent them by that time.
 
     Raises:
         CommandError: A write failed. The code is UNCERTAIN if any write may have been applied.

@@ -220,6 +220,11 @@ class Sender:
         assert self._host.links is not None
         self._host.links.send(node, messages)
 
+    def to_peer_now(self, node: NodeNumber, requests: list[PeerMessage], by_us: int) -> bool:
+        """Send requests to a peer at once, or return False if it is too late."""
+        assert self._host.links is not None
+        return self._host.links.send_now(node, requests, by_us)
+
     def to_client(self, session: SessionId, results: list[Result]) -> None:
         """Send results to a client."""
         self._world.answer(self._host.number, session, results)

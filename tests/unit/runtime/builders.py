@@ -74,6 +74,10 @@ class FakePost:
         if self.services is not None:
             self.services[1].reply(node, messages)
 
+    def to_peer_now(self, node: NodeNumber, requests: list[PeerMessage], by_us: int) -> bool:
+        self.to_peer(node, requests)
+        return True
+
     def to_client(self, session: SessionId, results: list[Result]) -> None:
         self.to_clients += [(session, result) for result in results]
         self.answered.set()

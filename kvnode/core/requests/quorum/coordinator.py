@@ -57,7 +57,7 @@ from kvnode.core.requests.quorum.strict_read import (
     put_first,
     source_quorums,
 )
-from kvnode.core.requests.quorum.write_coordinator import WriteCoordinator
+from kvnode.core.requests.quorum.write_coordinator import Uplink, WriteCoordinator
 from kvnode.core.requests.quorum.write_op import WriteOp
 from kvnode.core.ring.quorums import Quorum
 from kvnode.core.settings import Limits
@@ -230,6 +230,10 @@ class Coordinator:
 
     # ---- turns ---------------------------------------------------------------------------
 
+    def connect(self, uplink: Uplink) -> None:
+        """Let the commits that have a time limit leave as soon as they have been checked."""
+        self._writes.uplink = uplink
+
     def begin(self, out: Outbox, now: Instant, wall_ms: int) -> None:
         """Set the outbox and the time for the iteration of the node's loop that is starting."""
         ops = self._ops
@@ -253,13 +257,15 @@ class Coordinator:
             if internal.writes:
                 started, internal.writes = internal.writes, []
                 writes.start(INTERNAL, started)
+            while writes.timed:
+                writes.start_timed()
             while self._own_reads:
                 requests, self._own_reads = self._own_reads, []
                 for request in requests:
                     self._serve_own_read(request)
             if queues.ready or queues.rounds:
                 self.conditional.run()
-            if not internal.results:
+            if not (internal.results or writes.timed):
                 return
             internal.deliver()
 

@@ -148,6 +148,8 @@ class Forwards:
         For example, a node that has just started can be reachable before it reaches its peers.
         """
         first = op.commit.first if op.commit else op.request
+        if 0 < first.starts_by_us <= self._ops.now:
+            return False  # Another node would not know that the commit is too late.
         return reply.outcome is Outcome.NOT_APPLIED and (
             reply.code is ErrorCode.UNAVAILABLE
             or (reply.code is ErrorCode.STORAGE_FULL and self._has_space(first))

@@ -7,7 +7,8 @@ not yet part of the write, and is in that replica's region. A replica that count
 none, because anti-entropy repairs it. An expelled replica gets one only if w cannot be met
 otherwise.
 
-`start`, `on_reply` and `on_wake` take whole batches. All other methods take a batch of one.
+`start` and its steps, `on_reply` and `on_wake` take whole batches. All other methods take a batch
+of one.
 """
 
 from __future__ import annotations
@@ -75,16 +76,35 @@ class Replication:
         """Send a batch of writes to the other replicas. This node's own acknowledgement counts once
         its local copy is durable.
         """
+        writes = op.writes
+        self.acknowledge(op, self.send(op), writes)
+
+    def acknowledge(self, op: WriteOp, first: int, writes: list[ClientWrite]) -> None:
+        """Acknowledge the writes of a batch that this node has stored, once they are durable.
+
+        `first` is the id of the first one. The batch may have been split since it was sent.
+        """
+        replica = self._replica
+        is_hint = replica.number not in op.holders
+        is_dirty = is_hint or any(map(replica.is_dirty, map(_key_of, writes)))
+        is_unproven = replica.proofs.is_missed and any(
+            map(replica.may_lack_writes, map(_key_of, writes))
+        )
+        is_unproven |= replica.is_behind and not is_hint and _need_hinted_writes(writes)
+        own = ReplicaWriteReply(first, _DONE, Encoded(b""), len(writes) - 1, is_unproven)
+        self._ops.out.send(replica.number, own, durable=is_dirty)
+
+    def abstain(self, first: int, writes: list[ClientWrite]) -> None:
+        """Leave the quorums of a batch to the other nodes, because this one has not stored it."""
+        for number in range(first, first + len(writes)):
+            own = ReplicaWriteReply(number, Status.ABSTAINED, Encoded(b""))
+            self._ops.out.send(self._replica.number, own)
+
+    def send(self, op: WriteOp) -> int:
+        """Send a batch to the other replicas, and return the id of its first write."""
         ops, replica = self._ops, self._replica
         ops.add_writes(op)
-        is_hint = replica.number not in op.holders
-        is_dirty = is_hint or any(map(replica.is_dirty, map(_key_of, op.writes)))
-        is_unproven = replica.proofs.is_missed and any(
-            map(replica.may_lack_writes, map(_key_of, op.writes))
-        )
-        is_unproven |= replica.is_behind and not is_hint and self._needs_hinted_writes(op)
-        own = ReplicaWriteReply(op.id, _DONE, Encoded(b""), len(op.writes) - 1, is_unproven)
-        ops.out.send(replica.number, own, durable=is_dirty)
+        first = op.id
         messages, unhealthy = op.messages(), []
         near, remote_messages = op.holders, messages
         if replica.topology.is_multi_region:
@@ -106,10 +126,7 @@ class Replication:
                     single.awaits_links = type(single.request.operation) is Increment
                 for node in by_need(op.acks.quorums, unhealthy):
                     self._request(single, node)
-
-    def _needs_hinted_writes(self, op: WriteOp) -> bool:
-        """Return whether a result must include writes that may so far be only hints."""
-        return any(type(x.operation) is Increment and x.keyspace.sloppy for x in op.writes)
+        return first
 
     # ---- events --------------------------------------------------------------------------
 
@@ -323,3 +340,8 @@ class Replication:
     def _fail(self, op: WriteOp, why: str, reason: Reason = Reason.OTHER) -> None:
         if self._ops.remove_writes(op):
             self._ops.answer(op.origin, op.uncertain(why, self._ops.now, reason))
+
+
+def _need_hinted_writes(writes: list[ClientWrite]) -> bool:
+    """Return whether a result must include writes that may so far be only hints."""
+    return any(type(x.operation) is Increment and x.keyspace.sloppy for x in writes)

@@ -10,8 +10,10 @@ quorums, a fallback node coordinates the write. A conditional operation goes to 
 proposer instead (kvnode.core.requests.conditional.proposer), which applies, replicates and answers
 it.
 
-The writes of a commit (kvnode.core.base.commits) take each of these steps together. They are
-applied only after a dry run of each has succeeded in the same turn.
+The writes of a commit (kvnode.core.base.commits) take each of these steps together. All their
+new records are prepared first, and then sent and stored. A commit with `starts_by_us` relies on
+latches, and must not appear after others have got those. It is therefore stored only once
+the `Uplink` has sent it in time. Otherwise it is refused, and has had no effect.
 
 Invariants:
 - Every write gets exactly one result.
@@ -25,25 +27,29 @@ See Dynamo (SOSP 2007), sections 4.5 and 4.6, and docs/internals/write-path.md.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain
+from itertools import islice
 from operator import attrgetter
 
 from kvnode.core.base.commits import units
-from kvnode.core.keys import partition_of_key
+from kvnode.core.keys import StorageKey, partition_of_key
 from kvnode.core.messages.events import (
     ClientGet,
     ClientWrite,
     ErrorCode,
     Failure,
     NodeNumber,
+    PeerMessage,
     PutResult,
+    ReplicaWrite,
 )
 from kvnode.core.replica.fallback import Fallback
 from kvnode.core.replica.hints import HintsFull
 from kvnode.core.replica.lost_ranges import LOSS
 from kvnode.core.replica.replica import (
     AppliedWrite,
+    PreparedWrite,
     RecordLimitExceeded,
     Replica,
     UncheckedRecord,
@@ -52,6 +58,7 @@ from kvnode.core.replica.replica import (
 from kvnode.core.replica.space import no_space
 from kvnode.core.requests.conditional.proposer import KeyProposer
 from kvnode.core.requests.quorum.collection_check import CollectionCheck, Scans
+from kvnode.core.requests.quorum.forward_op import ForwardOp
 from kvnode.core.requests.quorum.forwards import Forwards
 from kvnode.core.requests.quorum.operations import Operations
 from kvnode.core.requests.quorum.read import Then
@@ -82,10 +89,31 @@ _UNREADABLE = (ErrorCode.CORRUPT_DATA, "the key's record on this node is damaged
 _UNCHECKED = (ErrorCode.UNAVAILABLE, "this node is still catching up with the key's other replicas")
 _WRONG_NODE = (ErrorCode.STALE_EPOCH, "the key belongs to other nodes, which are reachable")
 _STALLED = "this node has stalled since it checked the latches of the commit"
+_TWICE = (ErrorCode.UNAVAILABLE, "a commit has arrived with two writes of one record")
 _READ_FAILED = (
     ErrorCode.UNAVAILABLE,
     "read quorum not met: too few replicas returned the key's current record",
 )
+
+
+Uplink = Callable[[NodeNumber, list[PeerMessage], int], bool]
+"""Sends requests to a peer in the middle of a turn, unless a time in microseconds has passed.
+
+It returns False if it has dropped them for that reason. A time of 0 sets no limit.
+"""
+
+
+@dataclass(slots=True)
+class _Commit:
+    """A commit that has passed all checks, and is not stored yet."""
+
+    prepared: list[PreparedWrite] = field(default_factory=list)
+    batches: list[WriteOp] = field(default_factory=list)
+    """The prepared writes, as they are replicated."""
+    forwards: list[Callable[[], None]] = field(default_factory=list)
+    """Each passes some of the other writes on."""
+    sent: list[tuple[WriteOp, list[ClientWrite], int]] = field(default_factory=list)
+    """Each batch with its writes and its first id, as they were before any split."""
 
 
 class WriteCoordinator:
@@ -93,7 +121,7 @@ class WriteCoordinator:
 
     __slots__ = (
         "_collections", "_fallback", "_limits", "_ops", "_proposer", "_read", "_replica",
-        "forwards", "replication",
+        "forwards", "replication", "timed", "uplink",
     )  # fmt: skip
 
     def __init__(
@@ -117,6 +145,9 @@ class WriteCoordinator:
         self._collections = CollectionCheck(ops, replica, scans, read=read, start=self.start)
         self.forwards = Forwards(ops, start=self.start, has_space=self._has_space)
         self.replication = Replication(ops, replica, limits, cluster_key)
+        self.timed: list[tuple[int, list[ClientWrite]]] = []
+        """The commits with `starts_by_us` that wait for `start_timed`, each with its origin."""
+        self.uplink: Uplink = self._send_after_turn
 
     def start(self, origin: int, writes: Sequence[ClientWrite]) -> None:
         """Start writes in their order, but commits last.
@@ -156,7 +187,11 @@ class WriteCoordinator:
             self.replication.start(op)
         if committed:
             for commit in units(committed):
-                self._start_commit(origin, commit)
+                if commit[0].starts_by_us:
+                    self.timed.append((origin, commit))
+                elif ready := self._prepare_commit(origin, commit):
+                    self._send_commit(ready)
+                    self._store_commit(ready)
 
     def _new_batch(self, origin: int, route: WriteRoute) -> WriteOp:
         epoch = route.topology.epoch
@@ -336,38 +371,109 @@ class WriteCoordinator:
 
     # ---- commits -------------------------------------------------------------------------
 
-    def _start_commit(self, origin: int, writes: list[ClientWrite]) -> None:
-        """Apply the writes of a commit that this node replicates, and forward the others."""
+    def start_timed(self) -> None:
+        """Start the commits in `timed`. They share a frame, unless two of them write one record."""
+        waiting, self.timed, by_us = self.timed, [], 0
+        ready: list[_Commit] = []
+        keys: set[StorageKey] = set()
+        for origin, writes in waiting:
+            if writes[0].starts_by_us <= self._ops.now:
+                self._refuse_all(origin, writes, refuse_late(writes[0], _STALLED))
+            elif not keys.isdisjoint(own := [write.key for write in writes]):
+                self.timed.append((origin, writes))
+            elif commit := self._prepare_commit(origin, writes):
+                ready.append(commit)
+                keys.update(own)
+                by_us = max(by_us, writes[0].starts_by_us)
+        if self._send_in_time(ready, by_us):
+            for commit in ready:
+                self._store_commit(commit)
+        else:
+            self._replica.withdraw([each for commit in ready for each in commit.prepared])
+
+    def _send_in_time(self, commits: list[_Commit], by_us: int) -> bool:
+        """Send commits through the uplink, or refuse them and return False if it is too late."""
+        ops, number = self._ops, self._replica.number
+        out, known = ops.out, len(ops.table)
+        waiting, out.peers = out.peers, {}  # The turn's other messages wait for its write batch.
+        for commit in commits:
+            self._send_commit(commit)
+        leaving, out.peers = out.peers, waiting
+        started = [*islice(reversed(ops.table.items()), len(ops.table) - known)]
+        if any(type(op) is WriteOp and number not in op.holders for _, op in started):
+            by_us = 0  # This node has stored hints already.
+        for node, messages in leaving.items():
+            if node == number:
+                continue
+            earlier, others = self._with_earlier_dots(commits, waiting.pop(node, []))
+            is_sent = self.uplink(node, earlier + messages, by_us)
+            if rest := others if is_sent else earlier + others:
+                self._send_after_turn(node, rest, 0)
+            if not is_sent:
+                for op_id, op in started:
+                    assert isinstance(op, WriteOp | ForwardOp)
+                    write = op.writes[op_id - op.id] if isinstance(op, WriteOp) else op.request
+                    del ops.table[op_id]
+                    ops.answer(op.origin, refuse_late(write, _STALLED))
+                return False
+            by_us = 0  # One peer has the commits, so the others must get them too.
+        if number in leaving:
+            self._send_after_turn(number, leaving[number], 0)
+        return True
+
+    def _with_earlier_dots(
+        self, commits: list[_Commit], messages: list[PeerMessage]
+    ) -> tuple[list[PeerMessage], list[PeerMessage]]:
+        """Divide a turn's messages into the writes in the commits' partitions, and the others.
+
+        The former leave with the commits. A crash in between would leave a gap in this node's dots.
+        """
+        earlier, others = list[PeerMessage](), list[PeerMessage]()
+        if messages:
+            partition_of = self._replica.trees.partition_of
+            shared = {partition_of(each.key) for commit in commits for each in commit.prepared}
+            for each in messages:
+                is_earlier = type(each) is ReplicaWrite and partition_of(each.key) in shared
+                (earlier if is_earlier else others).append(each)
+        return earlier, others
+
+    def _send_after_turn(self, node: NodeNumber, messages: list[PeerMessage], _by_us: int) -> bool:
+        self._ops.out.peers.setdefault(node, []).extend(messages)
+        return True
+
+    def _prepare_commit(self, origin: int, writes: list[ClientWrite]) -> _Commit | None:
+        """Prepare the writes that this node replicates, and plan to forward the others.
+
+        Returns None if the commit was refused, or must read first.
+        """
         ops, replica = self._ops, self._replica
         # A commit that this node has forwarded to itself is already among the operations in flight.
         in_flight = 0 if origin == -replica.number else len(ops.table)
         if self._refuse_at_once(origin, writes, in_flight):
-            return
-        if 0 < writes[0].starts_by_us <= ops.now:
-            self._refuse_all(origin, writes, refuse_late(writes[0], _STALLED))
-            return
-
+            return None
         writes = [ops.with_current_keyspace(write) for write in writes]
         own = [write for write in writes if ops.routes.of_write(write).is_holder]
-        why = None
+        commit, why = _Commit(), None
         if not all(map(self._has_data, own)):
-            for group in self._by_replicas(own):
-                self.forwards.forward_all(origin, group, replica.number)
-        elif isinstance(found := self._try_commit(own), Failure):
-            self._refuse_all(origin, writes, found)
-            return
-        elif not isinstance(found, list):
+            forward = partial(self.forwards.forward_all, origin)
+            commit.forwards += [partial(forward, x, replica.number) for x in self._by_replicas(own)]
+        elif found := self._try_commit(own, commit.prepared):
+            replica.withdraw(commit.prepared)
+            commit.prepared.clear()
+            if isinstance(found, Failure):
+                self._refuse_all(origin, writes, found)
+                return None
+            if isinstance(found, list):
+                self._read_for_commit(origin, writes, found)
+                return None
             why = found
-        elif found:
-            self._read_for_commit(origin, writes, found)
-            return
         else:
-            self._apply_commit(origin, own)
+            commit.batches = self._batches_of(origin, own, commit.prepared)
         for group in self._by_replicas(writes if why or len(own) < len(writes) else ()):
-            if not (route := ops.routes.of_write(group[0])).is_holder:
-                self._forward(origin, group, route, _NO_REPLICA)
-            elif why:
-                self._forward(origin, group, route, why)
+            route = ops.routes.of_write(group[0])
+            if obstacle := why if route.is_holder else _NO_REPLICA:
+                commit.forwards.append(partial(self._forward, origin, group, route, obstacle))
+        return commit
 
     def _by_replicas(self, writes: Sequence[ClientWrite]) -> list[list[ClientWrite]]:
         groups: dict[frozenset[NodeNumber], list[ClientWrite]] = {}
@@ -382,14 +488,18 @@ class WriteCoordinator:
             not needs_trace or self._replica.has_fetched_reaped(write.key)
         )
 
-    def _try_commit(self, writes: list[ClientWrite]) -> Failure | _Obstacle | list[ClientWrite]:
-        """Check writes as `_apply` would, without applying any.
+    def _try_commit(
+        self, writes: list[ClientWrite], prepared: list[PreparedWrite]
+    ) -> Failure | _Obstacle | list[ClientWrite]:
+        """Check writes as `_apply` would, and add them to `prepared` instead of applying them.
 
         Returns:
             The failure for all of them, or the reason why another replica must coordinate them, or
             else those that must read the other replicas first.
         """
         ops, replica, unread = self._ops, self._replica, []
+        if len({write.key for write in writes}) < len(writes):
+            return refused(writes[0], *_TWICE)
         for write in writes:
             route, is_delete = ops.routes.of_write(write), write.operation.frees_space
             if replica.refuses and replica.refusal(is_delete=is_delete, write=write):
@@ -406,8 +516,10 @@ class WriteCoordinator:
                 replica.proofs.lost.reports and not write.remote and self._may_need_lost(write)
             )
             try:
-                if is_lost or replica.coordinate(write, ops.now, is_dry_run=True) is None:
+                if is_lost or (found := replica.prepare(write, ops.now)) is None:
                     unread.append(write)
+                else:
+                    prepared.append(found)
             except UnreadableRecord as exc:
                 return _UNCHECKED if isinstance(exc, UncheckedRecord) else _UNREADABLE
             except (InvalidWrite, RecordLimitExceeded) as exc:
@@ -435,25 +547,37 @@ class WriteCoordinator:
         for write in unread:
             self._read(_read_for(write), partial(on_read, write))
 
-    def _apply_commit(self, origin: int, writes: list[ClientWrite]) -> None:
-        """Apply and replicate writes that have passed `_try_commit` in this turn."""
-        ops = self._ops
+    def _batches_of(
+        self, origin: int, writes: list[ClientWrite], prepared: list[PreparedWrite]
+    ) -> list[WriteOp]:
+        ops, found = self._ops, []
+        applied = {each.key: each.applied for each in prepared}
         for group in self._by_replicas(writes):
-            batches: dict[Hashable, list[WriteOp]] = {}
+            batches: dict[Hashable, WriteOp] = {}
             for write in group:
-                route = ops.routes.of_write(write)
-                if not write.operation.is_plain and self._diverts(origin, write):
-                    continue
-                if (applied := self._coordinate(origin, write, route)) is None:
-                    continue
-                batch = batches.setdefault(route.batch, [])
-                if not batch or len(batch[-1].writes) == _BATCH_MAX:
-                    batch.append(self._new_batch(origin, route))
-                    batch[-1].ring_key = group[0].key
-                batch[-1].writes.append(write)
-                batch[-1].applied.append(applied)
-            for op in chain.from_iterable(batches.values()):
-                self.replication.start(op)
+                if write.keyspace.max_bytes and write.operation.requires_read:
+                    ops.usage.on_use(origin, write.key, write.keyspace)
+                op = batches.get((route := ops.routes.of_write(write)).batch)
+                if op is None or len(op.writes) == _BATCH_MAX:
+                    op = batches[route.batch] = self._new_batch(origin, route)
+                    op.ring_key = group[0].key
+                    found.append(op)
+                op.writes.append(write)
+                op.applied.append(applied[write.key])
+        return found
+
+    def _send_commit(self, commit: _Commit) -> None:
+        commit.sent = [(op, op.writes, self.replication.send(op)) for op in commit.batches]
+        for forward in commit.forwards:
+            forward()
+
+    def _store_commit(self, commit: _Commit) -> None:
+        failed = {each.key for each in commit.prepared if not self._replica.store_prepared(each)}
+        for op, writes, first in commit.sent:
+            if failed and any(write.key in failed for write in writes):
+                self.replication.abstain(first, writes)
+            else:
+                self.replication.acknowledge(op, first, writes)
 
     # ---- on other nodes ------------------------------------------------------------------
 

@@ -322,13 +322,13 @@ async def test_largest_commit_is_stored_in_one_batch_with_the_default_limits(mon
         auto_sync(site)
         execute, turns_of = site.clients.executor.execute, {}
         await execute([Write("", b"touched", Put(b"v"))], ME)
-        coordinate = Replica.coordinate
+        store = Replica.store_prepared
 
-        def record_turn(replica, write, now, **options):
-            turns_of[write.key] = replica.turn
-            return coordinate(replica, write, now, **options)
+        def record_turn(replica, prepared):
+            turns_of[prepared.key] = replica.turn
+            return store(replica, prepared)
 
-        monkeypatch.setattr(Replica, "coordinate", record_turn)
+        monkeypatch.setattr(Replica, "store_prepared", record_turn)
         writes = [Write("", b"%d" % i, Put(bytes(1_900)), commit=7) for i in range(2_046)]
         writes.append(Write("", b"large", Put(bytes(200_000)), commit=7))
         writes.append(Write("", b"touched", Touch(NEVER), commit=7))

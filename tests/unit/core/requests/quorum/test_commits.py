@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from contextlib import contextmanager
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -19,6 +21,7 @@ from kvnode.core.messages.events import (
     ReplicaRead,
     ReplicaWrite,
 )
+from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.settings import Limits
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.writes.increment import Increment
@@ -199,3 +202,108 @@ def test_each_fallback_node_gets_all_writes_with_the_same_replicas(down):
         if type(message) is ReplicaWrite and message.fallback_for:
             hinted[receiver, message.fallback_for].append(message.key)
     assert [*hinted.values()] == [keys]
+
+
+def timed(cluster, keys, first=None, number=7):
+    """Return a commit that must leave its node within a second."""
+    by_us = cluster.now + 1_000_000
+    return [x._replace(commit=number, starts_by_us=by_us) for x in commit(cluster, keys, first)]
+
+
+@contextmanager
+def uplink_of(cluster, number, uplink):
+    writes = cluster[number].node.coordinator._writes
+    usual, writes.uplink = writes.uplink, uplink
+    yield usual
+    writes.uplink = usual
+
+
+@pytest.mark.parametrize("nodes", [3, 5])
+@pytest.mark.parametrize("before", [Put(b"old"), Increment(b"1")])
+@pytest.mark.parametrize("first", [Delete(), TOUCH])
+def test_commit_that_cannot_leave_in_time_has_no_effect(nodes, before, first):
+    cluster = Cluster(nodes)
+    cluster.run(cluster.write_request(before, KEYS[0]))
+    node = cluster[sender := cluster.replicas(KEYS[0])[0]].node
+    partitions = [*map(node.replica.trees.partition_of, KEYS)]
+    dots, batches = [*map(node.replica.last_own, partitions)], watch(cluster)
+    writes = timed(cluster, KEYS[:200], first) + timed(cluster, KEYS[200:], number=8)
+
+    def stalling(*_):
+        cluster.now += 1_000_000
+        return False
+
+    with uplink_of(cluster, sender, stalling):
+        results = run(cluster, writes, to=sender)
+    assert {each.outcome for each in results} == {Outcome.NOT_APPLIED}
+    assert not node.coordinator.in_flight
+    cluster.advance(10)
+    assert not batches
+    assert [*map(node.replica.last_own, partitions)] == dots
+    assert {*map(type, run(cluster, timed(cluster, KEYS, first), to=sender))} == {PutResult}
+
+
+def test_timed_commits_leave_together_before_they_are_stored():
+    cluster, calls = Cluster(3), []
+    writes = timed(cluster, KEYS[:2]) + timed(cluster, KEYS[2:4], number=8)
+
+    def uplink(node, messages, by_us):
+        calls.append((node, len(messages), by_us, len(cluster[1].replica.batch.changes)))
+        return usual(node, messages, by_us)
+
+    with uplink_of(cluster, 1, uplink) as usual:
+        assert {*map(type, run(cluster, writes))} == {PutResult}
+    assert sorted(call[0] for call in calls) == [2, 3]
+    assert [call[1:] for call in calls] == [(4, writes[0].starts_by_us, 0), (4, 0, 0)]
+
+
+def test_earlier_write_in_the_same_partition_leaves_with_a_timed_commit():
+    cluster, sent = Cluster(3), []
+    partition_of = cluster[1].replica.trees.partition_of
+    near = next(key for key in KEYS[2:] if partition_of(key) == partition_of(KEYS[0]))
+    far = next(key for key in KEYS if partition_of(key) not in map(partition_of, KEYS[:2]))
+    puts = [cluster.write_request(Put(b"v"), key) for key in (near, far)]
+
+    def uplink(node, messages, by_us):
+        sent.append([each.key for each in messages])
+        return usual(node, messages, by_us)
+
+    with uplink_of(cluster, 1, uplink) as usual:
+        assert {*map(type, run(cluster, puts + timed(cluster, KEYS[:2])))} == {PutResult}
+    assert sent == [[near, *KEYS[:2]]] * 2
+    assert len(cluster.messages(ReplicaWrite)) == 8
+
+
+def test_late_commit_is_refused_and_the_others_of_its_turn_are_stored():
+    cluster = Cluster(3)
+    late = [write._replace(starts_by_us=cluster.now) for write in timed(cluster, KEYS[:2])]
+    batches = watch(cluster)
+    results = run(cluster, late + timed(cluster, KEYS[2:4], number=8))
+    assert [*map(type, results)] == [Failure, Failure, PutResult, PutResult]
+    assert batches == {node: [{*KEYS[2:4]}] for node in (1, 2, 3)}
+
+
+def test_timed_commits_of_one_record_follow_each_other():
+    cluster = Cluster(3)
+    writes = timed(cluster, KEYS[:2]) + timed(cluster, KEYS[1:3], Put(b"last"), number=8)
+    assert {*map(type, run(cluster, writes))} == {PutResult}
+    assert cluster.get(KEYS[1], r=3).value == b"last"
+    trees = [each.replica.trees for each in cluster.hosts.values()]
+    assert len({each.root(each.partition_of(KEYS[1]), 1) for each in trees}) == 1
+
+
+def test_commit_with_two_writes_of_one_record_is_refused():
+    cluster = Cluster(3)
+    batches = watch(cluster)
+    results = run(cluster, commit(cluster, [KEYS[0], KEYS[1], KEYS[0]]))
+    assert {each.outcome for each in results} == {Outcome.NOT_APPLIED}
+    assert not batches
+
+
+def test_coordinator_that_cannot_store_a_sent_commit_abstains_and_retires_its_actor(monkeypatch):
+    cluster = Cluster(3)
+    replica = cluster[1].replica
+    monkeypatch.setattr(Replica, "_store_single", Mock(side_effect=UnreadableRecord))
+    results = run(cluster, timed(cluster, KEYS[:2]))
+    assert [{*each.acked} for each in results] == [{2, 3}, {2, 3}]
+    assert replica.last_own(replica.trees.partition_of(KEYS[0])).actor != replica.actor
