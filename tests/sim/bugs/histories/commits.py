@@ -8,6 +8,7 @@ from itertools import count
 from kvnode.runtime.clients.requests import Read, ScanRequest
 from tests.sim.bugs.planted import history
 from tests.sim.scenarios.commit_stage import CommitStage
+from tests.sim.scenarios.stage import is_write
 from tests.sim.scenarios.typed_stage import is_member_write, staging
 from tests.sim.workloads.commit_workloads import ZSET
 
@@ -52,6 +53,21 @@ def node_is_paused_between_the_read_and_the_delete_of_a_drain():
 
 
 @finds("a latch is not checked after the commit")
+def network_holds_the_commit_of_a_paused_node():
+    stage = CommitStage()
+    stage.finish(1, "score")
+    stage.hold(is_write, [3])
+    stage.start(3, "score")
+    stage.until(lambda: stage.world.network.links[3, 2].held)
+    stage.world.hosts[3].pause()
+    stage.finish(1, "score")
+    stage.world.hosts[3].resume()
+    for target in (1, 2):
+        stage.world.network.release(3, target)
+    return stage
+
+
+@finds()
 def node_is_paused_just_before_it_sends_a_commit():
     stage = CommitStage()
     stage.finish(1, "score")
