@@ -33,7 +33,7 @@ PARTS: dict[str, tuple[str, ...]] = {
     ),
     "write": (
         "core/requests/quorum/write_acks", "core/requests/quorum/write_op",
-        "core/requests/quorum/write_coordinator",
+        "core/requests/quorum/write_coordinator", "core/requests/quorum/commit_sender",
         "core/requests/quorum/replication", "core/requests/quorum/routes",
         "core/requests/quorum/operations",
     ),

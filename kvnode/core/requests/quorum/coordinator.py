@@ -41,6 +41,7 @@ from kvnode.core.requests.conditional.acceptor import KeyAcceptor
 from kvnode.core.requests.conditional.proposer import KeyProposer
 from kvnode.core.requests.conditional.round import Phase
 from kvnode.core.requests.quorum.collection_check import Scans
+from kvnode.core.requests.quorum.commit_sender import Uplink
 from kvnode.core.requests.quorum.direct import DirectReader
 from kvnode.core.requests.quorum.explain import answer
 from kvnode.core.requests.quorum.forward_op import ForwardOp
@@ -57,7 +58,7 @@ from kvnode.core.requests.quorum.strict_read import (
     put_first,
     source_quorums,
 )
-from kvnode.core.requests.quorum.write_coordinator import Uplink, WriteCoordinator
+from kvnode.core.requests.quorum.write_coordinator import WriteCoordinator
 from kvnode.core.requests.quorum.write_op import WriteOp
 from kvnode.core.ring.quorums import Quorum
 from kvnode.core.settings import Limits
@@ -232,7 +233,7 @@ class Coordinator:
 
     def connect(self, uplink: Uplink) -> None:
         """Let the commits that have a time limit leave as soon as they have been checked."""
-        self._writes.uplink = uplink
+        self._writes.commits.uplink = uplink
 
     def begin(self, out: Outbox, now: Instant, wall_ms: int) -> None:
         """Set the outbox and the time for the iteration of the node's loop that is starting."""
@@ -257,15 +258,15 @@ class Coordinator:
             if internal.writes:
                 started, internal.writes = internal.writes, []
                 writes.start(INTERNAL, started)
-            while writes.timed:
-                writes.start_timed()
+            while writes.commits.timed:
+                writes.commits.start_timed()
             while self._own_reads:
                 requests, self._own_reads = self._own_reads, []
                 for request in requests:
                     self._serve_own_read(request)
             if queues.ready or queues.rounds:
                 self.conditional.run()
-            if not (internal.results or writes.timed):
+            if not (internal.results or writes.commits.timed):
                 return
             internal.deliver()
 

@@ -10,10 +10,9 @@ quorums, a fallback node coordinates the write. A conditional operation goes to 
 proposer instead (kvnode.core.requests.conditional.proposer), which applies, replicates and answers
 it.
 
-The writes of a commit (kvnode.core.base.commits) take each of these steps together. All their
-new records are prepared first, and then sent and stored. A commit with `starts_by_us` relies on
-latches, and must not appear after others have got those. It is therefore stored only once
-the `Uplink` has sent it in time. Otherwise it is refused, and has had no effect.
+The writes of a commit (kvnode.core.base.commits) take each of these steps together. All their new
+records are prepared first, and kvnode.core.requests.quorum.commit_sender then sends and stores
+them.
 
 Invariants:
 - Every write gets exactly one result.
@@ -27,22 +26,18 @@ See Dynamo (SOSP 2007), sections 4.5 and 4.6, and docs/internals/write-path.md.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
-from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
 from operator import attrgetter
 
 from kvnode.core.base.commits import units
-from kvnode.core.keys import StorageKey, partition_of_key
+from kvnode.core.keys import partition_of_key
 from kvnode.core.messages.events import (
     ClientGet,
     ClientWrite,
     ErrorCode,
     Failure,
     NodeNumber,
-    PeerMessage,
     PutResult,
-    ReplicaWrite,
 )
 from kvnode.core.replica.fallback import Fallback
 from kvnode.core.replica.hints import HintsFull
@@ -58,11 +53,11 @@ from kvnode.core.replica.replica import (
 from kvnode.core.replica.space import no_space
 from kvnode.core.requests.conditional.proposer import KeyProposer
 from kvnode.core.requests.quorum.collection_check import CollectionCheck, Scans
-from kvnode.core.requests.quorum.forward_op import ForwardOp
+from kvnode.core.requests.quorum.commit_sender import CommitSender, PreparedCommit
 from kvnode.core.requests.quorum.forwards import Forwards
 from kvnode.core.requests.quorum.operations import Operations
 from kvnode.core.requests.quorum.read import Then
-from kvnode.core.requests.quorum.refusals import refuse, refuse_late, refuse_skew, refused
+from kvnode.core.requests.quorum.refusals import refuse, refuse_skew, refused
 from kvnode.core.requests.quorum.replication import Replication
 from kvnode.core.requests.quorum.routes import WriteRoute
 from kvnode.core.requests.quorum.size_limit import limit_refusal
@@ -88,7 +83,6 @@ _NO_REPLICA = (ErrorCode.UNAVAILABLE, "no replica of the key is reachable")
 _UNREADABLE = (ErrorCode.CORRUPT_DATA, "the key's record on this node is damaged")
 _UNCHECKED = (ErrorCode.UNAVAILABLE, "this node is still catching up with the key's other replicas")
 _WRONG_NODE = (ErrorCode.STALE_EPOCH, "the key belongs to other nodes, which are reachable")
-_STALLED = "this node has stalled since it checked the latches of the commit"
 _TWICE = (ErrorCode.UNAVAILABLE, "a commit has arrived with two writes of one record")
 _READ_FAILED = (
     ErrorCode.UNAVAILABLE,
@@ -96,32 +90,12 @@ _READ_FAILED = (
 )
 
 
-Uplink = Callable[[NodeNumber, list[PeerMessage], int], bool]
-"""Sends requests to a peer in the middle of a turn, unless a time in microseconds has passed.
-
-It returns False if it has dropped them for that reason. A time of 0 sets no limit.
-"""
-
-
-@dataclass(slots=True)
-class _Commit:
-    """A commit that has passed all checks, and is not stored yet."""
-
-    prepared: list[PreparedWrite] = field(default_factory=list)
-    batches: list[WriteOp] = field(default_factory=list)
-    """The prepared writes, as they are replicated."""
-    forwards: list[Callable[[], None]] = field(default_factory=list)
-    """Each passes some of the other writes on."""
-    sent: list[tuple[WriteOp, list[ClientWrite], int]] = field(default_factory=list)
-    """Each batch with its writes and its first id, as they were before any split."""
-
-
 class WriteCoordinator:
     """Applies each incoming write locally and starts its replication, or forwards or refuses it."""
 
     __slots__ = (
         "_collections", "_fallback", "_limits", "_ops", "_proposer", "_read", "_replica",
-        "forwards", "replication", "timed", "uplink",
+        "commits", "forwards", "replication",
     )  # fmt: skip
 
     def __init__(
@@ -145,9 +119,7 @@ class WriteCoordinator:
         self._collections = CollectionCheck(ops, replica, scans, read=read, start=self.start)
         self.forwards = Forwards(ops, start=self.start, has_space=self._has_space)
         self.replication = Replication(ops, replica, limits, cluster_key)
-        self.timed: list[tuple[int, list[ClientWrite]]] = []
-        """The commits with `starts_by_us` that wait for `start_timed`, each with its origin."""
-        self.uplink: Uplink = self._send_after_turn
+        self.commits = CommitSender(ops, replica, self.replication, prepare=self._prepare_commit)
 
     def start(self, origin: int, writes: Sequence[ClientWrite]) -> None:
         """Start writes in their order, but commits last.
@@ -187,11 +159,7 @@ class WriteCoordinator:
             self.replication.start(op)
         if committed:
             for commit in units(committed):
-                if commit[0].starts_by_us:
-                    self.timed.append((origin, commit))
-                elif ready := self._prepare_commit(origin, commit):
-                    self._send_commit(ready)
-                    self._store_commit(ready)
+                self.commits.start(origin, commit)
 
     def _new_batch(self, origin: int, route: WriteRoute) -> WriteOp:
         epoch = route.topology.epoch
@@ -371,77 +339,7 @@ class WriteCoordinator:
 
     # ---- commits -------------------------------------------------------------------------
 
-    def start_timed(self) -> None:
-        """Start the commits in `timed`. They share a frame, unless two of them write one record."""
-        waiting, self.timed, by_us = self.timed, [], 0
-        ready: list[_Commit] = []
-        keys: set[StorageKey] = set()
-        for origin, writes in waiting:
-            if writes[0].starts_by_us <= self._ops.now:
-                self._refuse_all(origin, writes, refuse_late(writes[0], _STALLED))
-            elif not keys.isdisjoint(own := [write.key for write in writes]):
-                self.timed.append((origin, writes))
-            elif commit := self._prepare_commit(origin, writes):
-                ready.append(commit)
-                keys.update(own)
-                by_us = max(by_us, writes[0].starts_by_us)
-        if self._send_in_time(ready, by_us):
-            for commit in ready:
-                self._store_commit(commit)
-        else:
-            self._replica.withdraw([each for commit in ready for each in commit.prepared])
-
-    def _send_in_time(self, commits: list[_Commit], by_us: int) -> bool:
-        """Send commits through the uplink, or refuse them and return False if it is too late."""
-        ops, number = self._ops, self._replica.number
-        out, known = ops.out, len(ops.table)
-        waiting, out.peers = out.peers, {}  # The turn's other messages wait for its write batch.
-        for commit in commits:
-            self._send_commit(commit)
-        leaving, out.peers = out.peers, waiting
-        started = [*islice(reversed(ops.table.items()), len(ops.table) - known)]
-        if any(type(op) is WriteOp and number not in op.holders for _, op in started):
-            by_us = 0  # This node has stored hints already.
-        for node, messages in leaving.items():
-            if node == number:
-                continue
-            earlier, others = self._with_earlier_dots(commits, waiting.pop(node, []))
-            is_sent = self.uplink(node, earlier + messages, by_us)
-            if rest := others if is_sent else earlier + others:
-                self._send_after_turn(node, rest, 0)
-            if not is_sent:
-                for op_id, op in started:
-                    assert isinstance(op, WriteOp | ForwardOp)
-                    write = op.writes[op_id - op.id] if isinstance(op, WriteOp) else op.request
-                    del ops.table[op_id]
-                    ops.answer(op.origin, refuse_late(write, _STALLED))
-                return False
-            by_us = 0  # One peer has the commits, so the others must get them too.
-        if number in leaving:
-            self._send_after_turn(number, leaving[number], 0)
-        return True
-
-    def _with_earlier_dots(
-        self, commits: list[_Commit], messages: list[PeerMessage]
-    ) -> tuple[list[PeerMessage], list[PeerMessage]]:
-        """Divide a turn's messages into the writes in the commits' partitions, and the others.
-
-        The former leave with the commits. A crash in between would leave a gap in this node's dots.
-        """
-        earlier, others = list[PeerMessage](), list[PeerMessage]()
-        if messages:
-            partition_of = self._replica.trees.partition_of
-            shared = {partition_of(each.key) for commit in commits for each in commit.prepared}
-            for each in messages:
-                is_earlier = type(each) is ReplicaWrite and partition_of(each.key) in shared
-                (earlier if is_earlier else others).append(each)
-        return earlier, others
-
-    def _send_after_turn(self, node: NodeNumber, messages: list[PeerMessage], _by_us: int) -> bool:
-        self._ops.out.peers.setdefault(node, []).extend(messages)
-        return True
-
-    def _prepare_commit(self, origin: int, writes: list[ClientWrite]) -> _Commit | None:
+    def _prepare_commit(self, origin: int, writes: list[ClientWrite]) -> PreparedCommit | None:
         """Prepare the writes that this node replicates, and plan to forward the others.
 
         Returns None if the commit was refused, or must read first.
@@ -453,7 +351,7 @@ class WriteCoordinator:
             return None
         writes = [ops.with_current_keyspace(write) for write in writes]
         own = [write for write in writes if ops.routes.of_write(write).is_holder]
-        commit, why = _Commit(), None
+        commit, why = PreparedCommit(), None
         if not all(map(self._has_data, own)):
             forward = partial(self.forwards.forward_all, origin)
             commit.forwards += [partial(forward, x, replica.number) for x in self._by_replicas(own)]
@@ -565,19 +463,6 @@ class WriteCoordinator:
                 op.writes.append(write)
                 op.applied.append(applied[write.key])
         return found
-
-    def _send_commit(self, commit: _Commit) -> None:
-        commit.sent = [(op, op.writes, self.replication.send(op)) for op in commit.batches]
-        for forward in commit.forwards:
-            forward()
-
-    def _store_commit(self, commit: _Commit) -> None:
-        failed = {each.key for each in commit.prepared if not self._replica.store_prepared(each)}
-        for op, writes, first in commit.sent:
-            if failed and any(write.key in failed for write in writes):
-                self.replication.abstain(first, writes)
-            else:
-                self.replication.acknowledge(op, first, writes)
 
     # ---- on other nodes ------------------------------------------------------------------
 

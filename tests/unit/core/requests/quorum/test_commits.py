@@ -212,10 +212,11 @@ def timed(cluster, keys, first=None, number=7):
 
 @contextmanager
 def uplink_of(cluster, number, uplink):
-    writes = cluster[number].node.coordinator._writes
-    usual, writes.uplink = writes.uplink, uplink
+    coordinator = cluster[number].node.coordinator
+    usual = coordinator._writes.commits.uplink
+    coordinator.connect(uplink)
     yield usual
-    writes.uplink = usual
+    coordinator.connect(usual)
 
 
 @pytest.mark.parametrize("nodes", [3, 5])
