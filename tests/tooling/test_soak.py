@@ -139,13 +139,13 @@ def test_branch_coverage_is_summed_per_component() -> None:
         summary = {"covered_branches": taken, "num_branches": there}
         return {"summary": summary, "missing_branches": left}
 
-    covered = ("write_acks", "write_op", "replication", "routes", "operations")
+    covered = ("write_acks", "write_op", "commit_sender", "replication", "routes", "operations")
     coverage = {f"kvnode/core/requests/quorum/{name}.py": module(25, 25) for name in covered}
     coverage["kvnode/core/requests/quorum/write_coordinator.py"] = module(98, 100, (7, 9), (8, -1))
     lines, is_good = branches.judge({"files": coverage})
     (line,) = [line for line in lines if "of write:" in line]
     assert (
-        line == "branches of write: 223 of 225, 99.1 %; "
+        line == "branches of write: 248 of 250, 99.2 %; "
         "not taken: core/requests/quorum/write_coordinator 7->9 8->-1"
     )
     assert not is_good  # The report has no data for the other components.
