@@ -30,7 +30,7 @@ from kvnode.redis.state.terms import HeldClaims
 from kvnode.redis.typed.blocking import block, has_left, timeout_of
 from kvnode.redis.typed.homes import Procedure
 from kvnode.redis.typed.keys import TypedKey
-from kvnode.redis.typed.lists import procedures, pushes, takers
+from kvnode.redis.typed.lists import procedures, pushes, removals, takers
 from kvnode.redis.typed.lists.claims import POP_ITEMS_MAX
 from kvnode.redis.typed.lists.loans import call_list, may_borrow
 from kvnode.redis.typed.summaries import SKIP_COST
@@ -203,13 +203,13 @@ def _rank(argument: bytes) -> int:
 def lrem(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove copies of an item from a list, and return their number."""
     count = b"%d" % integer(arguments[2])
-    return _call(session, arguments[1], procedures.list_remove, count, arguments[3])
+    return _call(session, arguments[1], removals.list_remove, count, arguments[3])
 
 
 @_merging("LTRIM", 4)
 def ltrim(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove the items of a list that lie outside a range of indexes."""
-    yield from _call(session, arguments[1], procedures.list_trim, *_integers(arguments[2:]))
+    yield from _call(session, arguments[1], removals.list_trim, *_integers(arguments[2:]))
     return OK
 
 

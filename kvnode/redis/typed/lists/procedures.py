@@ -5,16 +5,14 @@ Numbers travel as decimal digits, and a flag as a byte string that is empty for 
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial, wraps
 from typing import NamedTuple
 
 from kvnode.core.constants import PAGE_KEYS
-from kvnode.core.messages.events import Failure, Outcome
 from kvnode.core.typed_keys import KeyType
-from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps, error_of, execute, without_use
+from kvnode.redis.procedures.steps import Steps, execute, without_use
 from kvnode.redis.protocol.replies import CommandError, Reply, WrongType
 from kvnode.redis.state import list_entries
 from kvnode.redis.state.key_queues import await_turn
@@ -23,10 +21,9 @@ from kvnode.redis.state.session import Session, node_session
 from kvnode.redis.typed.homes import Procedure, home_procedure
 from kvnode.redis.typed.keys import REPLY_MEMBERS_MAX, Member
 from kvnode.redis.typed.lists import claims
-from kvnode.redis.typed.lists.home import ITEMS_PER_COMMIT, HomeList, Walk
+from kvnode.redis.typed.lists.home import HomeList
 from kvnode.redis.typed.lists.loans import call_list, memory_of
 from kvnode.redis.typed.lists.passes import PAGE_ITEMS
-from kvnode.redis.values.buffer import in_one_commit
 from kvnode.redis.values.headers import MEMBER_PROBES, scan_for_member
 from kvnode.runtime.clients.validation import EXPIRED
 from kvproto.formats.conditional import Verdict
@@ -35,14 +32,14 @@ from kvproto.formats.reasons import Reason
 _Body = Callable[[HomeList, list[bytes]], Steps[Reply]]
 _Opening = Callable[[HomeList, list[bytes], ExitStack], Steps[None]]
 _ATTEMPTS_MAX = 8
-_FIRST_SEARCH_ITEMS = 16
+FIRST_SEARCH_ITEMS = 16
 
 
 def _open(home: HomeList, arguments: list[bytes], cleanup: ExitStack) -> Steps[None]:
     yield from home.open()
 
 
-def _on_list(
+def on_list(
     *, writes: bool, repeatable: bool = False, needs_count: bool = True, opening: _Opening = _open
 ) -> Callable[[_Body], Procedure]:
     """Return a decorator that makes a home procedure of a function of an opened list.
@@ -125,18 +122,18 @@ def _is_item(value: bytes) -> bool:
 MEMBER_PROBES[KeyType.LIST] = _has_items
 
 
-@_on_list(writes=False)
+@on_list(writes=False)
 def list_length(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Return the number of items."""
     yield []
     return home.memory.length
 
 
-@_on_list(writes=False)
+@on_list(writes=False)
 def list_range(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Return the items from one index to another."""
     start, stop = map(int, arguments)
-    left, count, right = _divide(home.memory.length, start, stop)
+    left, count, right = divide(home.memory.length, start, stop)
     if not count:
         return []
     is_reverse, first, skip = yield from home.route(start, left, right)
@@ -159,21 +156,21 @@ def list_range(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     return items[::-1] if is_reverse else items
 
 
-@_on_list(writes=False)
+@on_list(writes=False)
 def list_index(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Return the item at an index, or None."""
     found = yield from _at(home, int(arguments[0]))
     return None if found is None else item_in(found.value)
 
 
-@_on_list(writes=False)
+@on_list(writes=False)
 def list_find(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Return the indexes of an item. The other arguments are LPOS's rank, count and limit."""
     value, (rank, count, most) = list_entries.stored(arguments[0]), map(int, arguments[1:])
     length, skip, seen = home.memory.length, abs(rank) - 1, 0
     indexes: list[int] = []
     with home.walk(rank < 0) as walk:
-        while page := (yield from walk.next(max(_FIRST_SEARCH_ITEMS, 4 * seen))):
+        while page := (yield from walk.next(max(FIRST_SEARCH_ITEMS, 4 * seen))):
             for item in page[: most - seen] if most else page:
                 if item.value == value and (skip := skip - 1) < 0:
                     indexes.append(max(0, length - 1 - seen) if rank < 0 else seen)
@@ -187,7 +184,7 @@ def list_find(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     return indexes
 
 
-class _Parts(NamedTuple):
+class Parts(NamedTuple):
     """The numbers of items before a range, in it and behind it."""
 
     left: int
@@ -195,12 +192,13 @@ class _Parts(NamedTuple):
     right: int
 
 
-def _divide(length: int, start: int, stop: int) -> _Parts:
+def divide(length: int, start: int, stop: int) -> Parts:
+    """Divide a list at a range of indexes, which includes both of them."""
     start = max(0, start + length if start < 0 else start)
     stop = min(length - 1, stop + length if stop < 0 else stop)
     if start > stop:
-        return _Parts(length, 0, 0)
-    return _Parts(start, stop - start + 1, length - 1 - stop)
+        return Parts(length, 0, 0)
+    return Parts(start, stop - start + 1, length - 1 - stop)
 
 
 def _at(home: HomeList, index: int) -> Steps[Member | None]:
@@ -220,7 +218,7 @@ def _at(home: HomeList, index: int) -> Steps[Member | None]:
 # ---- adding ----------------------------------------------------------------------------------
 
 
-@_on_list(writes=True, needs_count=False)
+@on_list(writes=True, needs_count=False)
 def list_push(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Add items, and return the length. The flags are "at the right" and "only if it exists"."""
     is_right, must_exist, *items = arguments
@@ -231,7 +229,7 @@ def list_push(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     return (yield from home.push(items, bool(is_right)))
 
 
-@_on_list(writes=True, repeatable=True, needs_count=False)
+@on_list(writes=True, repeatable=True, needs_count=False)
 def list_push_at(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Add items under the positions that precede them. Return the length and the newest timestamp.
 
@@ -251,7 +249,7 @@ def list_push_at(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     return [memory.length, memory.newest]
 
 
-@_on_list(writes=True)
+@on_list(writes=True)
 def list_insert(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Add an item after, or else before, the first pivot. Return the length, or -1 without one."""
     is_after, pivot, item = bool(arguments[0]), list_entries.stored(arguments[1]), arguments[2]
@@ -285,7 +283,7 @@ def _gap(home: HomeList, pivot: bytes, is_after: bool) -> Steps[tuple[bytes, byt
     return (previous, b"") if is_found else None
 
 
-@_on_list(writes=True)
+@on_list(writes=True)
 def list_set(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Replace the item at an index."""
     value = list_entries.stored(arguments[1])
@@ -303,7 +301,7 @@ def list_set(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     raise CommandError("other commands kept changing the item, and it was not set", "TRYAGAIN")
 
 
-# ---- removing --------------------------------------------------------------------------------
+# ---- popping ---------------------------------------------------------------------------------
 
 
 def _open_for_pop(home: HomeList, arguments: list[bytes], cleanup: ExitStack) -> Steps[None]:
@@ -311,7 +309,7 @@ def _open_for_pop(home: HomeList, arguments: list[bytes], cleanup: ExitStack) ->
     yield from home.open()
 
 
-@_on_list(writes=True, repeatable=True, opening=_open_for_pop)
+@on_list(writes=True, repeatable=True, opening=_open_for_pop)
 def list_pop(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Claim items at one end. Return them, and the arguments that release their claims."""
     command, is_right, count = arguments[0], bool(arguments[1]), int(arguments[2])
@@ -327,7 +325,7 @@ def _open_for_pops(home: HomeList, arguments: list[bytes], cleanup: ExitStack) -
     yield from home.open()
 
 
-@_on_list(writes=True, opening=_open_for_pops)
+@on_list(writes=True, opening=_open_for_pops)
 def list_pop_each(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Make the first attempts of several single pops. The arguments are the end and their ids.
 
@@ -354,13 +352,13 @@ def _claim_items(home: HomeList, commands: list[bytes], is_right: bool) -> Steps
     return popped
 
 
-@_on_list(writes=True, repeatable=True, needs_count=False)
+@on_list(writes=True, repeatable=True, needs_count=False)
 def list_give_back(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Turn claims into items again, because their reply was never sent."""
     return _give_back(home, arguments, is_move=False)
 
 
-@_on_list(writes=True, repeatable=True, needs_count=False)
+@on_list(writes=True, repeatable=True, needs_count=False)
 def list_undo_move(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Turn the claim of a move into an item again, unless a retry has taken it over."""
     return _give_back(home, arguments, is_move=True)
@@ -375,7 +373,7 @@ def _give_back(home: HomeList, arguments: list[bytes], *, is_move: bool) -> Step
     return None
 
 
-@_on_list(writes=True, repeatable=True, opening=_open_for_pop)
+@on_list(writes=True, repeatable=True, opening=_open_for_pop)
 def list_move(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Claim an item at one end, and put it at one end of a list. Reply as `list_pop` does."""
     command, is_right, key, is_to_right = arguments
@@ -410,125 +408,3 @@ def _undo_if_late(home: HomeList, taken: list[claims.Taken]) -> None:
         own, held = node_session(host, session.keyspace), claims.release_arguments(taken)
         host.spawn(claims.persist(own, home.key.key, list_undo_move, held))
         raise CommandError(EXPIRED, "UNCERTAIN")
-
-
-@_on_list(writes=True)
-def list_remove(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
-    """Remove copies of an item as LREM does, and return their number."""
-    count, value, removed = int(arguments[0]), list_entries.stored(arguments[1]), 0
-    most = abs(count) or math.inf
-    wanted = int(min(most + _FIRST_SEARCH_ITEMS, PAGE_ITEMS))
-    try:
-        with home.turn() as turn:
-            yield from await_turn(turn)
-            with home.walk(count < 0) as walk:
-                while removed < most and (page := (yield from walk.next(wanted))):
-                    matches, wanted = [each for each in page if each.value == value], 4 * wanted
-                    while matches and (room := int(min(most - removed, REQUESTS_PER_STEP))):
-                        removed += yield from _delete_if_unchanged(home, walk, matches[:room])
-                        del matches[:room]
-    except CommandError as error:
-        raise _partial(error, removed) from None
-    if removed:
-        yield from home.after_removal()
-    return removed
-
-
-def _delete_if_unchanged(home: HomeList, walk: Walk, items: list[Member]) -> Steps[int]:
-    memory, key, removed, errors = home.memory, home.key.key, 0, []
-    for item in items:
-        memory.begin_removal(item.name)
-    results = yield [claims.replacing(home.session, key, e.name, e.timestamp, None) for e in items]
-    for item, result in zip(items, results, strict=True):
-        if isinstance(result, Failure):
-            errors.append(error_of(result))
-        if isinstance(result, Failure) and result.outcome is not Outcome.UNCERTAIN:
-            memory.end_as_item(item.name)
-        elif isinstance(result, Failure) or result.verdict is not Verdict.WON:
-            memory.end_as_unknown(item.name)
-        else:
-            memory.end_as_gone(item.name)
-            walk.forget([item.name])
-            removed += 1
-    if errors:
-        raise _partial(max(errors, key=lambda error: error.code == "UNCERTAIN"), removed)
-    return removed
-
-
-@_on_list(writes=True)
-def list_trim(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
-    """Remove the items outside a range of indexes, in as few commits as they fit into."""
-    removed = 0
-    found: dict[bytes, Walk] = {}
-
-    def delete_found() -> Steps[None]:
-        nonlocal removed
-        names = [*found][:ITEMS_PER_COMMIT]
-        yield from _delete(home, names)
-        for walk, last in {found.pop(name): name for name in names}.items():
-            walk.cut_through(last)
-        from_left.forget(names)
-        from_right.forget(names)
-        removed += len(names)
-
-    try:
-        with home.turn() as turn:
-            yield from await_turn(turn)
-            parts = _divide(home.memory.length, *map(int, arguments))
-            with home.walk(False) as from_left, home.walk(True) as from_right:
-                for walk, count in ((from_left, parts.left), (from_right, parts.right)):
-                    end = removed + len(found) + count
-                    while (wanted := min(end - removed - len(found), REQUESTS_PER_STEP)) and (
-                        page := (yield from walk.next(wanted))
-                    ):
-                        found |= {each.name: walk for each in page[:wanted]}
-                        if len(found) > ITEMS_PER_COMMIT:
-                            yield from delete_found()
-                if found:
-                    yield from delete_found()
-    except CommandError as error:
-        raise _partial(error, removed) from None
-    if removed:
-        yield from home.after_removal()
-    return None
-
-
-@_on_list(writes=True)
-def list_take(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
-    """Delete items at one end of a borrowed list. Return their names, values and timestamps."""
-    is_right, count = bool(arguments[0]), int(arguments[1])
-    taken: list[Member] = []
-    size = 0
-    while (wanted := min(count - len(taken), REQUESTS_PER_STEP)) and size < claims.POP_BYTES_MAX:
-        with home.walk(is_right) as walk:
-            if not (items := (yield from walk.next(wanted + 1))[:wanted]):
-                break
-            yield from _delete(home, [each.name for each in items])
-            walk.cut_through(items[-1].name)
-        taken += items
-        size += sum([len(each.value) for each in items])
-    if taken:
-        yield from home.after_removal()
-    return [[*each] for each in taken]
-
-
-def _delete(home: HomeList, names: list[bytes]) -> Steps[None]:
-    for name in names:
-        home.memory.begin_removal(name)
-    end = home.memory.end_as_unknown
-    try:
-        yield from in_one_commit(home.session, home.key.write(dict.fromkeys(names)))
-        end = home.memory.end_as_gone
-    except CommandError as error:
-        if error.code != "UNCERTAIN":
-            end = home.memory.end_as_item
-        raise
-    finally:
-        for name in names:
-            end(name)
-
-
-def _partial(error: CommandError, removed: int) -> CommandError:
-    if not removed or error.code == "UNCERTAIN":
-        return error
-    return CommandError(f"the command has removed only some of the items: {error}", "UNCERTAIN")

@@ -26,7 +26,7 @@ from kvnode.redis.state.shared_calls import ALONE, Alone, Share, next_pass
 from kvnode.redis.state.terms import Attempt, Terms
 from kvnode.redis.typed.homes import Procedure, call_home
 from kvnode.redis.typed.keys import Member, TypedKey
-from kvnode.redis.typed.lists import claims, procedures
+from kvnode.redis.typed.lists import claims, procedures, removals
 from kvnode.redis.typed.lists.loans import borrow, call_list
 from kvnode.redis.values.attempts import under_terms
 from kvnode.redis.values.buffer import after_commit, buffer_of
@@ -101,7 +101,7 @@ def move_borrowed(
 
 
 def _take_borrowed(session: Session, key: bytes, end: bytes, count: int) -> Steps[list[Member]]:
-    reply: Any = yield from call_list(session, key, procedures.list_take, [end, b"%d" % count])
+    reply: Any = yield from call_list(session, key, removals.list_take, [end, b"%d" % count])
     if reply and (buffer := buffer_of(session)) is not None:
         buffer.rely_on_latches()
     return [Member(*each) for each in reply]
