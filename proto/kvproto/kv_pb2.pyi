@@ -2323,6 +2323,8 @@ class Attempt(_message.Message):
     FAILED_AT_FIELD_NUMBER: _builtins.int
     KNOWN_DIGEST_FIELD_NUMBER: _builtins.int
     ALLOWS_FRACTION_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    IS_POSITION_FINAL_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """The number of earlier attempts that may have been applied."""
     call_id: _builtins.bytes
@@ -2346,6 +2348,12 @@ class Attempt(_message.Message):
     """
     allows_fraction: _builtins.bool
     """With `increment_id`: HINCRBY also adds to a number that is no 64-bit integer, and then replies with the sum as text."""
+    position: _builtins.int
+    """With `call_id`, for LPUSH and RPUSH: a hybrid timestamp from the start of the call, which places its items in the
+    list. It stays the same for all attempts, unless a response replaces it.
+    """
+    is_position_final: _builtins.bool
+    """Whether a response has given the position."""
     def __init__(
         self,
         *,
@@ -2357,10 +2365,12 @@ class Attempt(_message.Message):
         failed_at: _builtins.int = ...,
         known_digest: _builtins.int = ...,
         allows_fraction: _builtins.bool = ...,
+        position: _builtins.int = ...,
+        is_position_final: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allows_fraction", b"allows_fraction", "began", b"began", "call_id", b"call_id", "failed_at", b"failed_at", "increment_id", b"increment_id", "known_digest", b"known_digest", "number", b"number", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allows_fraction", b"allows_fraction", "began", b"began", "call_id", b"call_id", "failed_at", b"failed_at", "increment_id", b"increment_id", "is_position_final", b"is_position_final", "known_digest", b"known_digest", "number", b"number", "position", b"position", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2433,6 +2443,7 @@ class CommandsResponse(_message.Message):
     RECOGNISES_TAKES_FIELD_NUMBER: _builtins.int
     KEEPS_TTLS_FIELD_NUMBER: _builtins.int
     EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     closing: _builtins.bool
     """This message is not a response. The node answers the running requests, refuses new ones, and then ends the stream."""
@@ -2451,6 +2462,10 @@ class CommandsResponse(_message.Message):
     keeps_ttls: _builtins.bool
     expires_ms: _builtins.int
     """If the attempt has removed a member: the key's expiry until then, or 0 for none. A key loses it with its last member."""
+    position: _builtins.int
+    """If this is neither 0 nor the attempt's `position`, the push was not applied, because the list has later items. Send
+    it again with this position.
+    """
     @_builtins.property
     def replies(self) -> _containers.RepeatedCompositeFieldContainer[Global___CommandReply]:
         """One for each command, with at most 48 MiB in all."""
@@ -2478,10 +2493,11 @@ class CommandsResponse(_message.Message):
         recognises_takes: _builtins.bool = ...,
         keeps_ttls: _builtins.bool = ...,
         expires_ms: _builtins.int = ...,
+        position: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_replaced_value", b"_replaced_value", "claims", b"claims", "failure", b"failure", "replaced_value", b"replaced_value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_replaced_value", b"_replaced_value", "claims", b"claims", "closing", b"closing", "expires_ms", b"expires_ms", "failure", b"failure", "hlc", b"hlc", "id", b"id", "keeps_ttls", b"keeps_ttls", "recognises_takes", b"recognises_takes", "replaced_digest", b"replaced_digest", "replaced_value", b"replaced_value", "replies", b"replies", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_replaced_value", b"_replaced_value", "claims", b"claims", "closing", b"closing", "expires_ms", b"expires_ms", "failure", b"failure", "hlc", b"hlc", "id", b"id", "keeps_ttls", b"keeps_ttls", "position", b"position", "recognises_takes", b"recognises_takes", "replaced_digest", b"replaced_digest", "replaced_value", b"replaced_value", "replies", b"replies", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__replaced_value: _TypeAlias = _typing.Literal["replaced_value"]  # noqa: Y015
     _WhichOneofArgType__replaced_value: _TypeAlias = _typing.Literal["_replaced_value", b"_replaced_value"]  # noqa: Y015

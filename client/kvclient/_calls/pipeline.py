@@ -33,6 +33,7 @@ from kvproto.policy.command_retries import (
     CALL_ID_BYTES,
     MOVES,
     POPS,
+    PUSHES,
     READS,
     is_idempotent,
     may_block,
@@ -97,8 +98,10 @@ class Pipeline:
             self.call_id = os.urandom(CALL_ID_BYTES)
         names = {each[0].upper() for each in commands} if self.call_id else set()
         self._is_pop = not (names.isdisjoint(POPS) and names.isdisjoint(MOVES))
+        self._is_push = not names.isdisjoint(PUSHES)
+        self._position, self._is_position_final = 0, False
         self.known_digest = 0
-        """As in `Attempt`."""
+        """These three are as in `Attempt`."""
         self.replaced_digest = 0
         self.replaced_value: bytes | None = None
         """These two are as in `CommandsResponse`, after the pipeline has succeeded."""
@@ -167,6 +170,7 @@ class Pipeline:
         if too_late := too_late_to_resolve(now_ms - self._began_ms, clock.max_skew_ms):
             return [too_late for _ in self.is_read]
         keyspace, outlast = self.request.keyspace, cluster.commands.outlast
+        max_skew_ms = clock.max_skew_ms
         while True:
             may_change, rounds = False, rounds + 1
             for address in cluster.commands.addresses(keyspace, self._key, self._commands):
@@ -175,6 +179,9 @@ class Pipeline:
                     if self._is_withdrawn and (self._is_pop or not self._attempts):
                         return [None for _ in self.is_read]
                     self._after = await outlast(keyspace, self.written_keys, deadline)
+                age_ms = clock.wall_ms(loop.time()) - self._began_ms
+                if self._is_push and self._attempts and too_late_to_resolve(age_ms, max_skew_ms):
+                    return self._results(cluster)  # Its item may have gone without a trace.
                 if cluster.is_closed:
                     self._best = [errors.Unavailable(WAS_CLOSED) for _ in self.is_read]
                     return self._results(cluster)
@@ -242,7 +249,9 @@ class Pipeline:
                 if is_unsafe or not stream.is_usable:
                     await stream.require_response(deadline, self._least_s)
                 answer = self._send(cluster, stream, deadline)
-            return await self._receive(cluster, stream, answer), True
+            if (results := await self._receive(cluster, stream, answer)) is None:
+                return await self._attempt(cluster, address, deadline)
+            return results, True
         except Unanswered as ended:
             if self.request.HasField("attempt"):
                 cluster.commands.abandon(self.request.keyspace, self.written_keys, stream.link.end)
@@ -267,7 +276,7 @@ class Pipeline:
         if self.written_keys:
             request.after = cluster.engine.clock.tick(now, above=self._after)
             latest = cluster.engine.clock.latest(now)
-            self._began = self._began or latest
+            self._began, self._position = self._began or latest, self._position or request.after
             if self.can_resume:
                 self._describe(request.attempt, min(self._began, latest))
         return stream.attempt(
@@ -278,7 +287,8 @@ class Pipeline:
 
     async def _receive(
         self, cluster: ClusterConnection, stream: CommandStream, answer: Answer
-    ) -> list[Any]:
+    ) -> list[Any] | None:
+        """Return an attempt's results, or None if a push must be sent again in another form."""
         request = self.request
         try:
             response = await (asyncio.shield(answer) if self.can_withdraw else answer)
@@ -289,6 +299,8 @@ class Pipeline:
             elif not answer.cancelled() and answer.exception() is None:
                 self._drop(cluster, answer.result())
             raise
+        if self._is_push and not self._attempts and self._amends_push(response):
+            return None
         if isinstance(response, KVError):
             return [response for _ in self.is_read]
         if response.HasField("claims"):
@@ -309,6 +321,16 @@ class Pipeline:
                 results[place] = with_reason(errors.Unavailable(str(result)), result.reason)
         return results
 
+    def _amends_push(self, response: pb.CommandsResponse | KVError) -> bool:
+        """Return whether a node has declined a push in a way that the client has now corrected."""
+        if isinstance(response, errors.InvalidRequest):  # A node of the cluster may run 0.8.0.
+            self._is_push, self.call_id = False, b""
+            return True
+        if isinstance(response, KVError) or response.position in (0, self._position):
+            return False
+        self._position, self._is_position_final = response.position, True
+        return True
+
     def _describe(self, attempt: pb.Attempt, began: int) -> None:
         """Fill in the attempt that is about to be sent."""
         attempt.SetInParent()
@@ -316,6 +338,8 @@ class Pipeline:
         if self.call_id:
             attempt.call_id, attempt.began = self.call_id, began
             attempt.known_digest = self.known_digest
+        if self._is_push:
+            attempt.position, attempt.is_position_final = self._position, self._is_position_final
 
     def _drop(self, cluster: ClusterConnection, response: pb.CommandsResponse | KVError) -> None:
         """Give back the items of a response whose caller has been cancelled."""

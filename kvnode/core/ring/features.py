@@ -25,7 +25,9 @@ class FeatureLevel(IntEnum):
     V0_9 = 9
     """Release 0.9.0."""
     BUFFERED_RUNS = V0_9
-    """Scripts and watched transactions take no stored locks, and members have `Rewrite`."""
+    """Scripts and watched transactions take no stored locks, members have `Rewrite`, and the
+    callers of pushes name their items.
+    """
 
 
 OLDEST_LEVEL = FeatureLevel.V0_8

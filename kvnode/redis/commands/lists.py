@@ -122,9 +122,10 @@ def lset(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 def _push(session: Session, arguments: list[bytes], end: bytes, must_exist: bool) -> Steps[Reply]:
     _, key, *items = arguments
     _require_storable(session, items)
-    if not (must_exist or session.may_block or may_borrow(session)):
-        return pushes.push_within_run(session, _used(session, key), end, items)
-    return _call(session, key, procedures.list_push, end, b"1" * must_exist, *items)
+    _used(session, key)
+    if must_exist and not (yield from procedures.exists(session, key)):
+        return 0
+    return (yield from pushes.push(session, key, end, items))
 
 
 def _require_storable(session: Session, items: Sequence[bytes]) -> None:

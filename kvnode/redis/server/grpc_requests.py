@@ -203,6 +203,8 @@ class RunningRequest(NoConnection):
         if (attempt := session.terms.attempt) is not None:
             self.response.replaced_digest = attempt.replaced or 0
             self.response.expires_ms = attempt.expires_ms
+            if attempt.placement is not None and attempt.placement.is_final:
+                self.response.position = attempt.placement.position
             if attempt.replaced_value is not None:
                 self.response.replaced_value = attempt.replaced_value
             if attempt.claims is not None and session.follow_ups:

@@ -28,6 +28,7 @@ from kvnode.redis.server.grpc_terms import held_claims, terms_of
 from kvnode.redis.state.logins import Callers, Login
 from kvnode.redis.state.session import Host, Session
 from kvnode.redis.state.terms import Allowance
+from kvnode.redis.values.buffer import is_upgraded
 from kvnode.runtime.access.gate import CallerConnection
 from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.call_stream import CallStream, Delivery
@@ -220,6 +221,8 @@ class _CommandStream(CallStream[_Response]):
         """Return a request and its steps, which have not begun, or raise InvalidOperation."""
         commands = commands_of(message)
         terms = terms_of(message, commands, self._allowance)
+        if terms.attempt and terms.attempt.placement and not is_upgraded(self._host):
+            raise InvalidOperation("a push takes a call id only once all nodes are upgraded")
         level = region = ""
         if self._host.node.topology.is_multi_region:
             region = message.region

@@ -3,12 +3,20 @@
 from __future__ import annotations
 
 from kvnode.core.constants import WRITE_ID_BYTES
-from kvnode.redis.state.list_entries import FIRST
-from kvnode.redis.state.terms import NO_TERMS, Allowance, Attempt, HeldClaims, Terms, Total
+from kvnode.redis.state.list_entries import FIRST, POSITION_END
+from kvnode.redis.state.terms import (
+    NO_TERMS,
+    Allowance,
+    Attempt,
+    HeldClaims,
+    Placement,
+    Terms,
+    Total,
+)
 from kvnode.redis.typed.lists.claims import POP_ITEMS_MAX
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2
-from kvproto.policy.command_retries import ATTEMPTS_MAX, CALL_ID_BYTES, takes_call_id
+from kvproto.policy.command_retries import ATTEMPTS_MAX, CALL_ID_BYTES, PUSHES, takes_call_id
 
 
 def terms_of(
@@ -41,9 +49,14 @@ def _attempt_of(
         total = Total(given.increment_id, given.total, given.allows_fraction)
     if not takes_call_id(commands, has_total=total is not None):
         raise InvalidOperation("a retry cannot recognise these commands, so omit the call id")
+    placement = None
+    if any(each[0].upper() in PUSHES for each in commands):
+        if not 0 < given.position < POSITION_END:
+            raise InvalidOperation("a push with a call id needs a timestamp as its position")
+        placement = Placement(given.position, given.is_position_final)
     return Attempt(
         allowance, given.number, given.call_id, given.began, total, given.failed_at,
-        given.known_digest,
+        given.known_digest, placement,
     )  # fmt: skip
 
 

@@ -4,8 +4,9 @@ A member's name is its position, and the list is in the order of the names:
 
     "l" | u64 big-endian: 2^63 + timestamp for RPUSH, 2^63 - timestamp for LPUSH | random bytes
 
-An inserted item has a name between those of its neighbours, which can be longer. A member's value
-is the item itself, unless it begins with a zero byte:
+The further items of a push have the following names, counted as numbers. An inserted item has a
+name between those of its neighbours, which can be longer. A member's value is the item itself,
+unless it begins with a zero byte:
 
     00 00 | item
     00 01 | command id | u64 the item's timestamp | u64 destination's timestamp |
@@ -24,6 +25,8 @@ FIRST: Final = KeyType.LIST.letter
 """Sorts before every position."""
 LAST: Final = bytes((KeyType.LIST + 1,))
 """Sorts after every position."""
+POSITION_END: Final = 1 << 62
+"""A client's position is below this, which leaves room for the ones that follow it."""
 COMMAND_ID_BYTES = 12
 RETURNING: Final = bytes(COMMAND_ID_BYTES)
 """The command id of a claim whose item is being requeued."""
@@ -94,10 +97,25 @@ def claim_in(value: bytes) -> Claim | None:
     return Claim(command, value[end:], written, destination)
 
 
-def position(stamp: int, is_right: bool, random: Random) -> bytes:
-    """Return the name of an item that is pushed with this timestamp."""
+def position(stamp: int, is_right: bool, unique: bytes) -> bytes:
+    """Return the name of the first item of a push, given its timestamp and its random bytes."""
     number = _MIDDLE + stamp if is_right else _MIDDLE - stamp
-    return FIRST + number.to_bytes(8) + random.randbytes(_UNIQUE_BYTES)
+    # Counting on from this number in either direction does not change the timestamp.
+    middling = (1 << 46) + (int.from_bytes(unique[:_UNIQUE_BYTES]) >> 1)
+    return FIRST + number.to_bytes(8) + middling.to_bytes(_UNIQUE_BYTES)
+
+
+def names_from(first: bytes, count: int) -> list[bytes]:
+    """Return the names of the items of a push, given the first one."""
+    number, step = int.from_bytes(first), 1 if offset_of(first) > 0 else -1
+    return [(number + step * at).to_bytes(len(first)) for at in range(count)]
+
+
+def distance(left: bytes, right: bytes) -> int:
+    """Return a number that grows with the gap between two names."""
+    size = len(FIRST) + 8 + _UNIQUE_BYTES
+    low, high = (int.from_bytes(each[:size].ljust(size, b"\0")) for each in (left, right))
+    return high - low
 
 
 def offset_of(name: bytes) -> int:

@@ -23,7 +23,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from kvnode.redis.protocol.replies import CommandError
-from kvnode.redis.state.list_entries import LAST, after, offset_of
+from kvnode.redis.state.list_entries import FIRST, LAST, after, distance, offset_of
 
 LISTS_REMEMBERED_MAX = 8_192
 """The most idle lists that a node remembers. It forgets the one that it has used least recently."""
@@ -71,7 +71,7 @@ class Stretches:
     def _keep(self, ranges: list[tuple[bytes, bytes]]) -> None:
         if len(ranges) > STRETCHES_MAX:
             gaps = range(1, len(ranges))
-            at = min(gaps, key=lambda at: offset_of(ranges[at][0]) - offset_of(ranges[at - 1][1]))
+            at = min(gaps, key=lambda at: distance(ranges[at - 1][1], ranges[at][0]))
             ranges[at - 1 : at + 1] = [(ranges[at - 1][0], ranges[at][1])]
         self.ranges = ranges
 
@@ -103,6 +103,18 @@ class Loan(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
+class Push:
+    """A push whose items are being stored."""
+
+    first: bytes
+    watermark: int
+    """That of its command, because the list can expire during a push."""
+    uncounted: int
+    length: int
+    """The length of the list up to its last item."""
+
+
+@dataclass(slots=True, eq=False)
 class Taker:
     """A pop that waits for a scan to find its items."""
 
@@ -125,11 +137,8 @@ class ListMemory:
     newest: int = 0
     """The highest timestamp among the items and their positions."""
     length: int = 0
-    pushing: Counter[int] = field(default_factory=Counter)
-    """The number of items that pushes have given positions, and that are not yet counted.
-
-    They are kept apart by their command's watermark, because the list can expire during a push.
-    """
+    """It is only an estimate until `is_counted`."""
+    pushes: list[Push] = field(default_factory=list)
     stretches: Stretches = field(default_factory=Stretches)
     last_pushed: dict[bool, bytes] = field(default_factory=dict)
     """For each end, the last pushed name, as long as its stretch has no tombstone."""
@@ -151,11 +160,14 @@ class ListMemory:
     """Whether a push took the list over, and so may have overlapped with another home's pushes."""
     is_takeover_unwritten: bool = False
     """Whether the write of this home's takeover failed, so the previous home may not know of it."""
-    has_found_item: bool = False
-    """Whether the running pass has found an item."""
+    is_covered: bool = False
+    """Until `is_counted`, whether the stretches contain all items."""
+    surveyed: set[bool] = field(default_factory=set)
+    """Until `is_counted`, the ends whose claims are known. Right is True."""
     passing: asyncio.Event | None = None
     """Exists while a pass runs, and is set when it ends."""
     pass_error: CommandError | None = None
+    pass_began_ms: int = 0
     passed_ms: int = 0
     pass_took_ms: int = 0
     pass_pages: int = 0
@@ -166,6 +178,17 @@ class ListMemory:
     changes: Counter[bytes] | None = None
     """Set in such a copy. For each name, it has the change of the length."""
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether the list is known to have no item."""
+        if self.is_counted:
+            return not self.length
+        return self.is_covered and not self.stretches.ranges
+
+    def knows_claims(self, is_right: bool) -> bool:
+        """Return whether a scan has looked for the claims at one end."""
+        return self.is_counted or is_right in self.surveyed
+
     def end_loan(self) -> None:
         """Let a pass go on."""
         if self.loan is not None:
@@ -173,14 +196,21 @@ class ListMemory:
             self.loan = None
 
     def invalidate(self) -> None:
-        """Have commands wait for a new pass. The stretches stay, because a pass only adds some."""
-        self.is_counted = self.has_found_item = False
+        """Have the list counted again. The stretches stay, because a pass only adds some."""
+        self.is_counted = self.is_covered = False
         self.invalidations += 1
+        self.surveyed.clear()
         self.last_pushed.clear()
+
+    def cover_uncounted(self) -> None:
+        """Let scans look everywhere, if no pass has found out yet where the items are."""
+        if not (self.is_counted or self.is_covered):
+            self.stretches.cover(FIRST, LAST)
+            self.is_covered = True
 
     def clear(self) -> None:
         """Note that the list has no items."""
-        self.length, self.stretches.ranges = 0, []
+        self.length, self.stretches.ranges, self.is_covered = 0, [], False
         self.last_pushed.clear()
 
     @contextmanager
@@ -192,6 +222,23 @@ class ListMemory:
         finally:
             self.watches.remove(watch)
 
+    @contextmanager
+    def pushing(self, first: bytes, count: int, watermark: int) -> Iterator[Push]:
+        """Order a push among those in flight, which can arrive and end in any order."""
+        push, is_right = Push(first, watermark, count, self.length + count), offset_of(first) > 0
+        for other in self.pushes:
+            if other.watermark != watermark:
+                continue
+            if (other.first > first) == is_right:
+                other.length += count
+            else:
+                push.length += other.uncounted
+        self.pushes.append(push)
+        try:
+            yield push
+        finally:
+            self.pushes.remove(push)
+
     def begin_add(self, name: bytes) -> None:
         """Note that an item is about to be written."""
         self.in_flight[name] = None
@@ -200,7 +247,7 @@ class ListMemory:
     def begin_removal(self, name: bytes) -> None:
         """Reserve an item that a scan has found, so that no other command of this home takes it."""
         self.in_flight[name] = None
-        self.is_suspect |= not self.length
+        self.is_suspect |= self.is_counted and not self.length
         self._note(name, False, -1)
         if stretch := self.stretches.around(name):
             for end, pushed in list(self.last_pushed.items()):

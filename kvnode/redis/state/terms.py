@@ -31,6 +31,14 @@ class Total(NamedTuple):
     """Whether HINCRBY also adds to every other number to which HINCRBYFLOAT adds."""
 
 
+class Placement(NamedTuple):
+    """Where a client's push puts its items (kvnode.redis.typed.lists.pushes)."""
+
+    position: int
+    is_final: bool
+    """Whether the list's home has chosen the position."""
+
+
 class HeldClaims(NamedTuple):
     """The pop claims of a command, as the arguments of `list_release`."""
 
@@ -54,6 +62,8 @@ class Attempt:
     """Set if the call has failed and is being resolved. It then yields to all later writes."""
     known_digest: int = 0
     """Set for a pop by name, to the digest of the value that its client has read."""
+    placement: Placement | None = None
+    """Set for a push. If the home declines it, it is replaced by the one for the next attempt."""
     is_preceded: bool = False
     """Whether its write also stands for an earlier command's, and so does not add the member."""
     has_expired: bool = False

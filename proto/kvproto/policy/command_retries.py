@@ -27,6 +27,7 @@ READS: Final = frozenset(
     ZSCORE ZUNION""".split()
 )
 POPS: Final = frozenset(b"BLPOP BRPOP LPOP RPOP".split())
+PUSHES: Final = frozenset((b"LPUSH", b"RPUSH"))
 MOVES: Final = frozenset(b"BLMOVE BRPOPLPUSH LMOVE RPOPLPUSH".split())
 _MEMBER_POPS = {b"SPOP": 2, b"ZPOPMAX": 2, b"ZPOPMIN": 2, b"BZPOPMAX": 3, b"BZPOPMIN": 3}
 """The number of arguments with which each of these commands pops one member of one key."""
@@ -58,7 +59,7 @@ def takes_call_id(commands: Sequence[Sequence[bytes]], *, has_total: bool = Fals
     name, count = writes[0][0].upper(), len(writes[0])
     if has_total or name == b"HINCRBY":
         return has_total and name in (b"HINCRBY", b"HINCRBYFLOAT")
-    if name in _RECOGNISED or name in MOVES or _MEMBER_POPS.get(name) == count:
+    if name in _RECOGNISED or name in PUSHES or name in MOVES or _MEMBER_POPS.get(name) == count:
         return True
     if name in (b"DEL", b"UNLINK"):
         return count == 2

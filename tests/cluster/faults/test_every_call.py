@@ -1,9 +1,9 @@
 """Every public data call against every single fault, on real processes.
 
 With one fault, a call succeeds, takes effect once, and changes nothing after it has returned. The
-few calls that may raise `Uncertain` take effect at most once, and a push of several items may store
-only some. A short pause of a node fails no call at all. tests/support/call_table has the rows and
-the faults. `KVNODE_ROWS` selects the rows whose names match a regular expression.
+few calls that may raise `Uncertain` take effect at most once. A short pause of a node fails no call
+at all. tests/support/call_table has the rows and the faults. `KVNODE_ROWS` selects the rows whose
+names match a regular expression.
 """
 
 from __future__ import annotations

@@ -53,6 +53,7 @@ CALLS = [
         "RemoteHash.incr float": lambda db, key: db.hash(key).incr("a", 0.5),
         "RemoteSet.add": lambda db, key: db.set(key).add(b"c"),
         "RemoteSortedSet.put": lambda db, key: db.sorted_set(key).put(b"a", 3),
+        "RemoteList.append": lambda db, key: db.list(key).append(b"d"),
     },
     {
         "RemoteHash.get": lambda db, key: db.hash(key).get("a"),
@@ -66,10 +67,7 @@ CALLS = [
         "RemoteSortedSet.incr": lambda db, key: db.sorted_set(key).incr(b"a"),
         "RemoteHash.setdefault": lambda db, key: db.hash(key).setdefault("c", b"3"),
     },
-    {
-        "RemoteList.append": lambda db, key: db.list(key).append(b"d"),
-        "RemoteList.trim": lambda db, key: db.list(key).trim(1),
-    },
+    {"RemoteList.trim": lambda db, key: db.list(key).trim(1)},
     {
         "RemoteList.remove": lambda db, key: db.list(key).remove(b"a"),
         "RemoteSet.pop": lambda db, key: db.set(key).pop(),

@@ -10,7 +10,6 @@ from functools import partial
 
 import pytest
 
-from kvclient import Uncertain
 from kvclient.testing import Cluster
 from tests.support.measurements import report_measurements
 from tests.support.processes.nodes import until
@@ -25,16 +24,11 @@ POP_IN_DOUBT_S = 30
 
 @pytest.mark.parametrize("jobs", long_except([200, 20_000], 200))
 def test_four_producers_and_four_consumers_pass_each_acknowledged_job_once(jobs):
-    numbers, acknowledged, uncertain, consumed = itertools.count(), [], [], []
+    numbers, acknowledged, consumed = itertools.count(), [], []
 
     def produce(queue):
-        job = next(numbers)
-        try:
-            queue.append(job)
-        except Uncertain:
-            uncertain.append(job)
-        else:
-            acknowledged.append(job)
+        queue.append(job := next(numbers))
+        acknowledged.append(job)
 
     def consume(queue):
         with suppress(IndexError):
@@ -62,13 +56,10 @@ def test_four_producers_and_four_consumers_pass_each_acknowledged_job_once(jobs)
     report_measurements(
         "jobs through a list",
         acknowledged=len(acknowledged),
-        uncertain=len(uncertain),
         faults=faults,
         delivered_late=len(missing),
     )
-    assert set(acknowledged) - set(consumed) == set()
-    assert [job for job, times in Counter(consumed).items() if times > 1] == []
-    assert set(consumed) <= {*acknowledged, *uncertain}
+    assert sorted(consumed) == sorted(acknowledged)
 
 
 def by_move(db, worker):
@@ -77,7 +68,7 @@ def by_move(db, worker):
 
 
 QUEUES = {
-    "move": (lambda db, job: db.list("jobs").append(job, timeout=3), by_move),
+    "move": (lambda db, job: db.list("jobs").append(job), by_move),
     "set": (lambda db, job: db.set("jobs").add(job), lambda db, _: (db.set("jobs").pop(), None)),
     "sorted set": (
         lambda db, job: db.sorted_set("jobs").put(job, int(job)),
@@ -93,9 +84,8 @@ def test_no_worker_fails_and_each_job_goes_to_one_of_them(kind):
     acknowledged, taken = [], []
 
     def produce(db):
-        with suppress(Uncertain):  # Only a push can be uncertain.
-            add(db, job := str(next(numbers)))
-            acknowledged.append(job)
+        add(db, job := str(next(numbers)))
+        acknowledged.append(job)
         time.sleep(0.01)  # The workers then often wait at an empty queue.
 
     def work(db, worker):

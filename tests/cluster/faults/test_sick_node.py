@@ -45,8 +45,8 @@ _ROWS = [
     if is_soak() or (name, nodes) in (_IN_CI, *_IN_LONG_TIER)
 ]
 _AT_HOME = {"typed keys", "Redis types", "Redis lists", "Redis transactions", "Redis blocking pops"}
-"""The calls that push to a list or a stream, which cannot be repeated. A push that is in flight at
-a node when the cluster gives that node up is uncertain, exactly as when the node is killed.
+"""The calls that add to a stream or change a list in a way that cannot be repeated. One that is in
+flight at a node when the cluster gives that node up is uncertain, as when the node is killed.
 """
 
 

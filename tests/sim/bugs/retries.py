@@ -62,6 +62,18 @@ def _move_forgets_its_claim() -> Sequence[Place]:
     return [(takers, "_command_id", lambda session: session.host.random.randbytes(12))]
 
 
+@mutant("a retried push has a new position", breaks="17-pushed-in-order")
+def _push_forgets_its_name() -> Sequence[Place]:
+    """The retry of a push stores its items a second time."""
+    send = Pipeline._send
+
+    def renaming(self, *arguments):
+        self._position = 0
+        return send(self, *arguments)
+
+    return [(Pipeline, "_send", renaming)]
+
+
 @mutant("a move does not store its item", breaks="17-moved-once")
 def _no_delivery() -> Sequence[Place]:
     """The caller gets the item, but its own list does not."""

@@ -19,7 +19,7 @@ from kvnode.redis.execution.table import Order
 from kvnode.redis.isolation import watching
 from kvnode.redis.typed import sweeps
 from kvnode.redis.typed.keys import TypedKey
-from kvnode.redis.typed.lists import claims, passes
+from kvnode.redis.typed.lists import claims, passes, storing
 from kvnode.redis.typed.zsets import repairs, writes
 from kvnode.runtime.clients.validation import Validator
 from kvproto.formats.conditional import Verdict
@@ -198,7 +198,7 @@ def _releases_before_the_put():
 @mutant("late move under the watermark", breaks="14-item-stays")
 def _late_move_keeps_its_timestamp():
     """An LMOVE that is completed much later keeps its timestamp, which no longer counts."""
-    return [(claims, "is_long_ago", lambda *_: False)]
+    return [(storing, "is_long_ago", lambda *_: False)]
 
 
 @mutant("push joins the batch", breaks="14-push-follows")

@@ -1,17 +1,17 @@
 """Checks the results of typed calls that the client has retried, while one node fails.
 
 A call is one method of a handle, with all its attempts. The checker knows only its result, and when
-it began and ended. Each key has one of five roles, which keeps the rules exact.
+it began and ended. Each key has one of six roles, which keeps the rules exact.
 
-- 17-calls-succeed: every call succeeds within its timeout, except that a push can be
-  uncertain.
+- 17-calls-succeed: every call succeeds within its timeout.
 - 17-returned-is-final: a key with a single caller behaves as a local dict or set does, up to the
   end of the run. No call therefore changes anything after it has returned.
 - 17-counted-once: the result of an increment of a shared field includes that increment and all that
   returned before it began, and none twice. Each adds another power of four.
-- 17-popped-once, 17-job-stays: every pushed job goes to exactly one pop, and an uncertain one to at
-  most one. That still holds when `pop_in_doubt_ms` has passed. A queue is a list, a set or a sorted
-  set.
+- 17-popped-once, 17-job-stays: every pushed job goes to exactly one pop. That still holds when
+  `pop_in_doubt_ms` has passed. A queue is a list, a set or a sorted set.
+- 17-pushed-in-order: a list that is only pushed to has each item once, those of one push together,
+  and those of one client in the order of its calls.
 - 17-moved-once: in the end, the destination of moves has exactly the jobs that they have returned.
 - 17-units-stay: what the pops of a shared field return, and what is left, add up to its increments.
 - 17-removal-stays: a member that was added once, and that another caller has then seen and removed,
@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Any
 
-from kvclient.errors import KVError, Uncertain
+from kvclient.errors import KVError
 from tests.sim.checks.excuses import Finding
 
 MISSING = "missing"
@@ -72,8 +72,6 @@ class KeyRules:
         """Check a call that has just ended."""
         if call.outcome == "ok":
             return self._check_result(call)
-        if call.name == "append" and isinstance(call.result, Uncertain):
-            return None
         return Finding("17-calls-succeed", f"{call} has failed")
 
     def _check_result(self, call: Call) -> Finding | None:
@@ -167,6 +165,27 @@ class QueueRules(KeyRules):
         if sorted(jobs) == sorted(moved):
             return None
         return Finding("17-moved-once", f"the moves have returned {moved}, but delivered {jobs}")
+
+
+class LogRules(KeyRules):
+    """A list to which several callers push at both ends."""
+
+    def _check_result(self, call: Call) -> Finding | None:
+        if call.name != "range":  # Only the last call is a read.
+            return None
+        pushes = [*self._named("extend", "extendleft")]
+        if sorted(call.result) != sorted(job for each in pushes for job in each.words[1:]):
+            return Finding("17-pushed-in-order", f"{call} does not have each job once")
+        for push in pushes:
+            jobs = call.result if push.name == "extend" else call.result[::-1]
+            at = jobs.index(push.words[1])
+            if jobs[at : at + len(push.words) - 1] != push.words[1:]:
+                return Finding("17-pushed-in-order", f"{call} has divided {push}")
+            for each in pushes:
+                is_earlier = each.client == push.client and each.ended_us <= push.began_us
+                if is_earlier and each.words[1] in jobs[at:]:
+                    return Finding("17-pushed-in-order", f"{call} has {each} beyond {push}")
+        return None
 
 
 class TillRules(KeyRules):

@@ -38,7 +38,7 @@ _HANDLES = {
 }  # fmt: skip
 _RULES = {
     "owned": call_checks.OwnedRules, "counter": call_checks.CounterRules, "queue": QueueRules,
-    "rival": call_checks.RivalRules, "till": call_checks.TillRules,
+    "rival": call_checks.RivalRules, "till": call_checks.TillRules, "log": call_checks.LogRules,
 }  # fmt: skip
 _POPS = {"list": "popleft", "set": "pop", "zset": "pop_min"}
 _MOVED = b":moved"
@@ -91,7 +91,7 @@ class CallWorkloads:
 
     async def _check_key(self, key: str) -> None:
         if not isinstance(rules := self.keys[key], QueueRules):
-            await self._call(_READER, key, "read")
+            await self._call(_READER, key, "range" if _role(key) == "log" else "read")
             if _role(key) == "owned":
                 await self._call(_READER, key, "exists")
             return
@@ -213,6 +213,9 @@ _CALLS: dict[str, Callable[..., Awaitable[Any]]] = {
     "setdefault": lambda it, name, number: _converted(it.setdefault(name, _value(it, number)), int),
     "incr": lambda it, member, number: _converted(it.incr(member, _amount(int(number))), int),
     "append": lambda it, job: it.append(job.encode()),
+    "extend": lambda it, *jobs: it.extend([*map(str.encode, jobs)]),
+    "extendleft": lambda it, *jobs: it.extendleft([*map(str.encode, jobs)]),
+    "range": lambda it: _converted(it.range(), lambda jobs: [*map(bytes.decode, jobs)]),
     "pop": lambda it: _converted(it.pop(), bytes.decode),
     "popleft": lambda it: _converted(it.popleft(), bytes.decode),
     "await": lambda it: _converted(it.popleft(wait=_WAIT_S), bytes.decode),

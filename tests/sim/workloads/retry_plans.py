@@ -93,7 +93,15 @@ def _fault(name: str, node: int, nodes: int) -> tuple[str, dict[str, object]]:
 def calls_around(seed: int, nodes: int, node: int, onset_us: int, for_us: int) -> list[Operation]:
     """Return the calls around a node's fault. The first begin `LEAD_US` before it."""
     calls = _Calls(seed, nodes, node, onset_us, for_us)
-    roles = calls.owned, calls.carts, calls.counter, calls.queues, calls.rivals, calls.till
+    roles = (
+        calls.owned,
+        calls.carts,
+        calls.counter,
+        calls.queues,
+        calls.rivals,
+        calls.till,
+        calls.log,
+    )
     return [each for role in roles for each in role()]
 
 
@@ -151,6 +159,15 @@ class _Calls:
         yield self._series(key, self._onset_us - 2 * _IN_FLIGHT_US, [*islice(amounts, 8)])
         for at_us in (self._in_flight(), self._in_flight(), self._during()):
             yield self._series(key, at_us, ["take n"])
+
+    def log(self) -> Iterator[Operation]:
+        chance = self._chance
+        for at_us in (self._before(), *(self._in_flight() for _ in range(4)), self._after()):
+            lines = [
+                " ".join([end, *self._pushes("j{0}", chance.randint(1, 3))])
+                for end in chance.choices(("extend", "extendleft"), k=2)
+            ]
+            yield self._series("&log.list", at_us, lines)
 
     def rivals(self) -> Iterator[Operation]:
         others = [each for each in range(1, self._nodes + 1) if each != self._node]

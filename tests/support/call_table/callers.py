@@ -119,8 +119,7 @@ class Caller:
         try:
             yield
         except Exception as error:  # noqa: BLE001 (the table reports all its cells)
-            partly = self.row.subject.partly(self.allowed[0], state) if may_be_uncertain else ()
-            self.allowed, self.steps[what] = [*self.allowed, *partly, state], _describe(error)
+            self.allowed, self.steps[what] = [*self.allowed, state], _describe(error)
             if not (may_be_uncertain and isinstance(error, Uncertain)):
                 self._forbidden_errors.append(self.errors[-1])
         else:

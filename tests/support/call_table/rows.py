@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any
@@ -35,8 +35,6 @@ class Subject:
         read: Returns the state of the data.
         change: Takes the data from one given state to another, and touches only what differs.
         empty: The state of data that nobody has written.
-        partly: Returns the states that an uncertain call can leave on its way from one given state
-            to another, because it writes several records.
         routed_by: Returns the stored key that decides which node gets the call.
         is_roaming: Whether the calls choose their node at random instead.
         is_large: Whether the data travels on the stream for large values.
@@ -46,7 +44,6 @@ class Subject:
     read: Callable[..., Any]
     change: Callable[..., object]
     empty: Any
-    partly: Callable[[Any, Any], Iterable[Any]] = lambda _old, _new: ()
     routed_by: Callable[[str], bytes] = str.encode
     is_roaming: bool = False
     is_large: bool = False

@@ -116,7 +116,6 @@ def _redis_rows() -> Iterator[Row]:
     yield row("rpush", LIST, [1], lambda x, k: x.rpush(k, 2), 2, [1, 2], _pop)
     yield row(
         "lpop", LIST, [1, 2], lambda x, k: x.lpop(k), b"1", [2], lambda x, _k: x.appendleft(1),
-        undo_may_be_uncertain=True,
     )  # fmt: skip
     row = partial(row, subject=HASH, before={"a": 1})
     script = "return redis.call('HINCRBY', KEYS[1], 'a', 5)"

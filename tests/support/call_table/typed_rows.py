@@ -7,7 +7,6 @@ import operator
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
-from itertools import combinations
 from unittest.mock import ANY
 
 import kvclient
@@ -40,15 +39,6 @@ def _change_list(handle, _key, old, new) -> None:
     handle.extend(new)
 
 
-def _partial_pushes(old, new) -> Iterator[list]:
-    """Yield the lists that hold only some items of a push, each at most once and in its place."""
-    is_right = new[: len(old)] == old
-    pushed = new[len(old) :] if is_right else new[: max(0, len(new) - len(old))]
-    for count in range(1, len(pushed)):
-        for some in combinations(pushed, count):
-            yield [*old, *some] if is_right else [*some, *old]
-
-
 def _change_estimate(handle, _key, old, new) -> None:
     if new < old:
         handle.delete()
@@ -67,9 +57,7 @@ def _subject(kind: str, read: Callable, change: Callable, empty: object) -> Subj
 HASH = _subject("hash", lambda handle: dict(iter(handle.items())), _change_mapping, {})
 SORTED_SET = _subject("sorted_set", lambda handle: dict(handle.range()), _change_mapping, {})
 SET = _subject("set", lambda handle: set(iter(handle)), _change_set, set())
-LIST = replace(
-    _subject("list", lambda handle: handle.range(), _change_list, []), partly=_partial_pushes
-)
+LIST = _subject("list", lambda handle: handle.range(), _change_list, [])
 _HYPERLOGLOG = _subject("hyperloglog", len, _change_estimate, 0)
 _SET_SIZE = _subject(
     "set",
@@ -105,28 +93,25 @@ def _with_expiry(subject: Subject) -> Subject:
     def read(handle, key):
         return subject.read(handle, key), handle.ttl() not in (None, math.inf)
 
-    def partly(old, new):  # The TTL is written before the members.
-        return [(each, new[1]) for each in (old[0], *subject.partly(old[0], new[0])) if each]
-
-    return replace(subject, read=read, change=change, empty=(subject.empty, False), partly=partly)
+    return replace(subject, read=read, change=change, empty=(subject.empty, False))
 
 
-def _container_rows(cls: str, subject: Subject, before, **refill) -> Iterator[Row]:
+def _container_rows(cls: str, subject: Subject, before) -> Iterator[Row]:
     """Yield the rows of the methods that all handles have."""
     row = partial(_row, cls, subject, before)
     yield row("exists", lambda x: x.exists(), True)
     yield row("ttl", lambda x: x.ttl(), math.inf)
-    yield row("delete", lambda x: x.delete(), _count(True), subject.empty, **refill)
-    yield row("clear", lambda x: x.clear(), None, subject.empty, **refill)
+    yield row("delete", lambda x: x.delete(), _count(True), subject.empty)
+    yield row("clear", lambda x: x.clear(), None, subject.empty)
     row = partial(_row, cls, _with_expiry(subject))
     lasting, expiring = (before, False), (before, True)
     yield row(lasting, "expire", lambda x: x.expire(LONG_TTL_S), True, expiring)
     yield row(expiring, "expire never", lambda x: x.expire(math.inf), True, lasting)
 
 
-def _sized_rows(cls: str, subject: Subject, before, member, **refill) -> Iterator[Row]:
+def _sized_rows(cls: str, subject: Subject, before, member) -> Iterator[Row]:
     """Yield the rows of the methods that all handles but the HyperLogLog have."""
-    yield from _container_rows(cls, subject, before, **refill)
+    yield from _container_rows(cls, subject, before)
     row = partial(_row, cls, subject, before)
     yield row("length", lambda x: x.length(), len(before))
     yield row("__len__", len, len(before))
@@ -237,7 +222,7 @@ def _set_rows() -> Iterator[Row]:
 
 def _list_rows() -> Iterator[Row]:
     before = ["a", "b", "a", "c"]
-    yield from _sized_rows("RemoteList", LIST, before, "a", undo_may_be_uncertain=True)
+    yield from _sized_rows("RemoteList", LIST, before, "a")
     row = partial(_row, "RemoteList", LIST, before)
     yield row("get", lambda x: x.get(1), "b")
     yield row("__getitem__", lambda x: x[-1], "c")
@@ -252,12 +237,11 @@ def _list_rows() -> Iterator[Row]:
         return lambda x: [pop(x), pop(x)]
 
     right, left = operator.methodcaller("pop"), operator.methodcaller("popleft")
-    put_back = {"undo": lambda x: x.appendleft("a"), "undo_may_be_uncertain": True}
+    put_back = {"undo": lambda x: x.appendleft("a")}
     yield row("popleft", left, "a", before[1:], **put_back)
     yield row("popleft waiting", lambda x: x.popleft(wait=20), "a", before[1:], **put_back)
     yield row("pop", right, "c", before[:-1], **put_back | {"undo": lambda x: x.append("c")})
 
-    row = partial(row, may_be_uncertain=True)
     yield row("append", lambda x: x.append("d"), _count(5), [*before, "d"], undo=right)
     yield row("appendleft", lambda x: x.appendleft("d"), _count(5), ["d", *before], undo=left)
     longer = [*before, "d", "e"]
@@ -269,6 +253,7 @@ def _list_rows() -> Iterator[Row]:
         "extendleft", lambda x: x.extendleft(["d", "e"]), _count(6), ["e", "d", *before],
         undo=pop_twice(left),
     )  # fmt: skip
+    row = partial(row, may_be_uncertain=True)
     yield row("remove", lambda x: x.remove("a"), _count(True), before[1:], **put_back)
     yield row("trim", lambda x: x.trim(1), None, before[1:], **put_back)
     row = partial(row, undo=lambda x: x.put(0, "a"), undo_may_be_uncertain=True)
@@ -336,7 +321,7 @@ def _rows_with_ttl() -> Iterator[Row]:
     yield members({"a"}, "update", (["b"],), {"a", "b"})
     for name, argument in [("discard", "b"), ("remove", "b"), ("difference_update", ["b"])]:
         yield members({"a", "b"}, name, (argument,), {"a"})
-    push = partial(row, "RemoteList", LIST, may_be_uncertain=True)
+    push = partial(row, "RemoteList", LIST)
     yield push([], "append", ("a",), ["a"])
     yield push(["a"], "appendleft", ("b",), ["b", "a"])
     yield push([], "extend", (["a"],), ["a"])

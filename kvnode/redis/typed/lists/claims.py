@@ -8,9 +8,7 @@ Invariants:
 - An item becomes a claim, and a claim changes, only by a conditional write on its version.
 - A claim holds its item, so the item is stored at every moment.
 - The claim of a move or a requeued item is removed only after the item has its new position.
-- Every attempt of a move writes the same position with the same timestamp, so a repeated put loses
-  against the claim or the tombstone of whichever command has taken the copy. Only a move that is
-  completed much later, and finds nothing at that position, takes a new timestamp.
+- Every attempt of a move stores its item under the same name (kvnode.redis.typed.lists.storing).
 - A move is undone only by the attempt that has made its claim, and before that has delivered it.
 - A client's retry does not pass over the item of an earlier attempt, although that attempt may
   still be claiming or returning it at another home.
@@ -23,7 +21,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from kvnode.core.base.moment import Moment
 from kvnode.core.messages.events import Failure, Outcome
 from kvnode.redis.procedures.steps import (
     REQUESTS_PER_STEP,
@@ -49,6 +46,7 @@ from kvnode.redis.state.session import Session
 from kvnode.redis.typed.homes import Procedure, call_home, home_procedure
 from kvnode.redis.typed.keys import Member, member_key
 from kvnode.redis.typed.lists.home import HomeList
+from kvnode.redis.typed.lists.storing import Origin, list_put, store_again
 from kvnode.runtime.clients.requests import ConditionalCall, Decision
 from kvproto.formats.conditional import Action, Condition, ConditionalRequest, Verdict
 from kvproto.formats.expiry import NEVER
@@ -64,8 +62,6 @@ _RESOLVED_AT_ONCE = 32
 _RESOLVE_AGAIN_MS = 1_000
 _RETRY_PAUSES_S = (0.1, 0.5, 2.0, 5.0)
 _READ = ConditionalRequest(Action.READ, is_raw=True)
-_ADMITTED = Moment(0, is_admitted=True)
-"""Lets an item return to a full keyspace, because it only takes the space of its claim."""
 
 
 class Taken(NamedTuple):
@@ -128,11 +124,11 @@ def take(
     restarts = _RESTARTS if home.session.terms.until else 0
     while True:
         home.may_restart, restarts = restarts > 0, restarts - 1
+        yield from home.survey(is_right)
         with suppress(Overtaken):
             taken = yield from _earlier_claims(home, command, is_right, most)
             return taken or (yield from claim_items()).taken
         yield from home.reopen()
-        home.require_counted()
 
 
 def pop(
@@ -253,7 +249,7 @@ def _reserve(home: HomeList, is_right: bool, count: int) -> Steps[list[tuple[byt
 
 def _serve(home: HomeList, is_right: bool, takers: list[Taker]) -> Steps[None]:
     wanted = min(sum([each.count for each in takers]), REQUESTS_PER_STEP)
-    length = home.memory.length
+    length = home.memory.length if home.memory.is_counted else 0
     with home.walk(is_right) as walk:
         # One more item shows whether the stretch ends here, which saves the next pop a scan.
         items = (yield from walk.next(wanted + 1))[:wanted]
@@ -350,7 +346,8 @@ def deliver(home: HomeList, taken: Taken) -> Steps[None]:
     """
     assert taken.claim.destination is not None
     key, name, stamp = taken.claim.destination
-    yield from call_home(home.session, key, list_put, [name, b"%d" % stamp, taken.claim.item])
+    with suppress(WrongType):  # The key was replaced after the claim, which removes the item too.
+        yield from call_home(home.session, key, list_put, [name, b"%d" % stamp, taken.claim.item])
 
 
 @home_procedure(reads=True)
@@ -359,45 +356,7 @@ def list_position(session: Session, key: bytes, arguments: list[bytes]) -> Steps
     with session.host.lists.use(session.keyspace, key) as memory:
         home = HomeList(session, key, memory, writes=True)
         yield from home.open()
-        name = list_entries.position(home.new_stamps(1)[0], bool(arguments[0]), session.host.random)
-        return [name, home.key.stamp]
-
-
-@home_procedure(repeatable=True)
-def list_put(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Reply]:
-    """Store a moved item, unless it was stored and removed before. This can be repeated."""
-    place = Destination(key, arguments[0], int(arguments[1]))
-    yield from _put(session, place, arguments[2], is_moved=True)
-    return None
-
-
-def _put(session: Session, place: Destination, item: bytes, *, is_moved: bool) -> Steps[None]:
-    """Store the item of a claim, which is either moved or requeued, at its new position."""
-    (key, name, stamp), began_ms = place, session.host.wall_ms()
-    with session.host.lists.use(session.keyspace, key) as memory:
-        home = HomeList(session, key, memory, writes=True)
-        try:
-            with memory.watch() as watch:  # Another attempt may store the item meanwhile.
-                (found,) = yield from home.open(home.key.reads([name]))
-        except WrongType:
-            return  # The key was replaced after the claim was made, which removes the item too.
-        if is_moved and is_long_ago(home, stamp) and not found.timestamp:
-            # The cleanup job may have raised the watermark since, although nobody deleted the key.
-            stamp = home.key.stamp
-        if stamp <= home.key.watermark or found.timestamp > stamp:
-            return
-        # The watermark has just been checked, so an old timestamp need not be refused as late.
-        write = home.key.writing(name, list_entries.stored(item), stamp)._replace(began_ms=began_ms)
-        is_new = not found.timestamp and name not in watch.changed
-        memory.is_suspect |= not is_new
-        with home.adding([name] if is_new else [], is_pushed=is_moved):
-            yield from home.create()
-            yield from execute(write if is_moved else write._replace(moment=_ADMITTED))
-
-
-def is_long_ago(home: HomeList, stamp: int) -> bool:
-    """Return whether a move began so long ago that its destination may have been cleaned up."""
-    return ms_of_hlc(stamp) < home.key.now_ms - 2 * home.host.limits.max_skew_ms
+        return [home.next_name(bool(arguments[0])), home.key.stamp]
 
 
 def destination_in(home: HomeList, key: bytes, is_right: bool) -> Steps[Destination]:
@@ -466,8 +425,9 @@ def _requeue(home: HomeList, taken: Taken) -> Steps[None]:
         if seen.verdict is not Verdict.WON:
             raise CommandError("the claim has changed", "TRYAGAIN")
         version = seen.version
-    place = Destination(key, list_entries.requeued(name), claim.written)
-    yield from _put(session, place, claim.item, is_moved=False)
+    with session.host.lists.use(session.keyspace, key) as memory, suppress(WrongType):
+        writer, place = HomeList(session, key, memory, writes=True), list_entries.requeued(name)
+        yield from store_again(writer, place, claim.written, [claim.item], Origin.REQUEUE)
     yield from list_release(session, key, [name, b"%d" % version])
 
 

@@ -1,4 +1,4 @@
-"""One command's view of a list at its home: keeps the memory valid, and walks and adds items.
+"""One command's view of a list at its home: keeps the memory valid, and walks over the items.
 
 A node that becomes a list's home raises the header's `created` by a few ticks, which changes
 nothing for users. Every command reads the header, so a former home notices that its memory is out
@@ -18,17 +18,16 @@ from typing import Any, NamedTuple
 from kvnode.core.constants import PAGE_KEYS
 from kvnode.core.jobs.summaries.summary import Question
 from kvnode.core.typed_keys import KeyType
-from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps, execute, wait
+from kvnode.redis.procedures.steps import Steps, execute, wait
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state import list_entries
-from kvnode.redis.state.list_entries import FIRST, LAST, after, offset_of
+from kvnode.redis.state.key_queues import await_turn
+from kvnode.redis.state.list_entries import FIRST, LAST, after, distance, offset_of
 from kvnode.redis.state.list_memory import ListMemory, Watch
 from kvnode.redis.state.session import Session
-from kvnode.redis.typed.blocking import announce
 from kvnode.redis.typed.keys import Member, Span, TypedKey
 from kvnode.redis.typed.lists import passes
 from kvnode.redis.typed.summaries import SCANNED_MEMBERS, Inquiry
-from kvnode.redis.values.buffer import in_one_commit, keep_order
 from kvnode.redis.values.commits import COMMIT_WRITES_MAX
 from kvnode.redis.values.headers import header_write, retire
 from kvnode.redis.values.stored import generation_of
@@ -42,6 +41,10 @@ ITEMS_PER_COMMIT = COMMIT_WRITES_MAX - 1
 """The header is written with them."""
 _MARK_TICKS = 64
 _PASS_POLL_S = 0.1
+_SHORT_PASS_MS = 250
+"""A command that can do without the length waits only for a pass that is younger than this."""
+_STRAYS = 32
+"""So many items may have been requeued or stored late in front of a claim."""
 _SLOW_PAGE_MS = 50
 """A short page that takes longer than this has probably stepped over many tombstones."""
 
@@ -55,7 +58,16 @@ class Route(NamedTuple):
 
 
 class HomeList:
-    """A list, as one command sees it at the list's home. `open` must run before any other step."""
+    """A list, as one command sees it at the list's home. `open` must run before any other step.
+
+    Args:
+        session: The procedure's session.
+        key: The list's key.
+        memory: The home's memory of the list, or a borrowed copy.
+        writes: As for `TypedKey`.
+        is_push: Whether the command only adds items.
+        needs_count: Whether it waits for the length of a long list that the home has not counted.
+    """
 
     def __init__(
         self,
@@ -65,12 +77,13 @@ class HomeList:
         *,
         writes: bool,
         is_push: bool = False,
+        needs_count: bool = False,
     ) -> None:
         self.session, self.host, self.memory = session, session.host, memory
         self._new_key = partial(TypedKey, session, key, KeyType.LIST, writes=writes)
         self.key = self._new_key()
         self._keeps_its_time = bool(session.moment.at_ms) and not writes
-        self._is_push = is_push
+        self._is_push, self._needs_count = is_push, needs_count
         self.may_restart = False
         """Whether a pop raises `claims.Overtaken` if it meets the changes of another home."""
 
@@ -92,7 +105,7 @@ class HomeList:
         results = yield from self.key.open_with(reads)
         if self.memory.changes is not None:  # The command has borrowed the memory.
             self._check_watermark()
-            while not self.memory.is_counted:
+            while self._needs_count and not self.memory.is_counted:
                 yield from passes.count(self.session, self.key.key, self.memory)
             return results
         if self.memory.loan is not None:  # Its borrower may have stored items, and died.
@@ -108,6 +121,16 @@ class HomeList:
             results = yield from self.key.open_with(reads)
             yield from self._update_memory(is_probe)
         return results
+
+    def refresh(self) -> Steps[None]:
+        """Read the header again if a long command's timestamp is getting too old for the store.
+
+        Raises:
+            CommandError: The key has another type, or a read failed.
+        """
+        if self.host.wall_ms() - ms_of_hlc(self.key.stamp) > self.host.limits.max_skew_ms // 2:
+            self.key = self._new_key()
+            yield from self.open()
 
     def reopen(self) -> Steps[None]:
         """Open the list again, because another home has changed it during this command.
@@ -152,7 +175,7 @@ class HomeList:
             memory.may_lack_pushes = False
             self._count_again()
         if not memory.is_counted:
-            yield from self._await_count(is_probe)
+            yield from self._await_count()
         elif memory.passing is None and passes.is_pass_due(memory, key.now_ms):
             was_idle = key.now_ms - memory.passed_ms > 2 * passes.interval_ms(memory)
             should_wait = was_idle or memory.is_suspect
@@ -161,7 +184,7 @@ class HomeList:
                 yield from self._await_short_pass()
 
     def _count_again(self) -> None:
-        """Have a pass come soon. Commands wait for it, unless the list is large."""
+        """Have a pass come soon. The length counts until then only if the list is large."""
         self.memory.is_suspect = True
         if not passes.is_large(self.memory):
             self.memory.invalidate()
@@ -222,11 +245,14 @@ class HomeList:
             return False
         return True
 
-    def _await_count(self, is_probe: bool) -> Steps[None]:
+    def _await_count(self) -> Steps[None]:
         memory = self.memory
         ends_ms = self.host.wall_ms() + self.host.limits.timeout_ms // 2
-        while not memory.is_counted and not (is_probe and memory.has_found_item):
+        while not memory.is_counted:
             passes.start_pass(self.session, self.key.key, memory)
+            is_long = self.host.wall_ms() - memory.pass_began_ms >= _SHORT_PASS_MS
+            if is_long and memory.pass_pages > 1 and not self._needs_count:
+                return
             yield from self._await_pass()
             if memory.pass_error is not None and not memory.is_counted:
                 is_lost = memory.pass_error.reason is Reason.DATA_LOST
@@ -256,8 +282,36 @@ class HomeList:
     @contextmanager
     def walk(self, is_reverse: bool, start: bytes = FIRST) -> Iterator[Walk]:
         """Return a walk over the items that the list has now, from its right end or `start`."""
+        self.memory.cover_uncounted()
         with self.memory.watch() as watch:
             yield Walk(self, watch, is_reverse, start)
+
+    def survey(self, is_right: bool) -> Steps[None]:
+        """Find the claims at one end of a list that is still being counted.
+
+        A pop must know the claims of its earlier attempts. Only a few stray items can lie before
+        them, apart from those that were pushed at this end since.
+
+        Raises:
+            CommandError: A read failed.
+        """
+        memory, seen = self.memory, 0
+        if memory.knows_claims(is_right):
+            return
+        since_ms = self.host.wall_ms() - self.host.limits.pop_in_doubt_ms
+        with self.turn() as turn:
+            yield from await_turn(turn)
+            if memory.knows_claims(is_right):
+                return
+            invalidations = memory.invalidations
+            with self.walk(is_right) as walk:
+                while page := (yield from walk.next(seen + _STRAYS)):
+                    seen, offset = seen + len(page), offset_of(page[-1].name)
+                    is_newer = ms_of_hlc(offset if is_right else -offset) >= since_ms
+                    if memory.is_counted or (seen >= _STRAYS and not is_newer):
+                        break
+            if invalidations == memory.invalidations:
+                memory.surveyed.add(is_right)
 
     def route(self, index: int, left: int, right: int) -> Steps[Route]:
         """Return the shortest walk to some consecutive items.
@@ -291,81 +345,10 @@ class HomeList:
 
     # ---- writing ---------------------------------------------------------------------------
 
-    def new_stamps(self, count: int) -> range:
-        """Return timestamps for positions that lie beyond both ends of the list."""
-        first = max(self.key.stamp, self.memory.newest + 1)
-        self.memory.newest = first + count - 1
-        return range(first, first + count)
-
-    def push(self, items: Sequence[bytes], is_right: bool) -> Steps[int]:
-        """Add items at one end, and return the list's length.
-
-        Raises:
-            CommandError: A write failed.
-        """
-        memory, stamps, random = self.memory, self.new_stamps(len(items)), self.host.random
-        # Concurrent pushes can end in any order, so the length is fixed with the positions.
-        watermark, done = self.key.watermark, 0
-        memory.pushing[watermark] += len(items)
-        length = memory.length + memory.pushing[watermark]
-        try:
-            while some := stamps[done : done + ITEMS_PER_COMMIT]:
-                if done and self._is_getting_late():
-                    self.key = self._new_key()
-                    yield from self.open()
-                names = [list_entries.position(stamp, is_right, random) for stamp in some]
-                named = dict(zip(names, items[done : done + len(some)], strict=True))
-                yield from self.add(named, is_pushed=True)
-                memory.pushing[watermark] -= len(some)
-                done += len(some)
-        except CommandError as error:
-            if not done:
-                raise
-            text = f"only the first {done:,} items are confirmed: {error}"
-            raise CommandError(text, "UNCERTAIN") from None
-        finally:
-            memory.pushing[watermark] -= len(items) - done
-            if not memory.pushing[watermark]:
-                del memory.pushing[watermark]
-        return length
-
-    def _is_getting_late(self) -> bool:
-        """Return whether the store may soon refuse the timestamp that the key was opened with."""
-        return self.host.wall_ms() - ms_of_hlc(self.key.stamp) > self.host.limits.max_skew_ms // 2
-
-    def add(self, items: dict[bytes, bytes], *, is_pushed: bool = False) -> Steps[None]:
-        """Store new items under their names.
-
-        Raises:
-            CommandError: A write failed.
-        """
-        keep_order(self.session, self.key.key)
-        with self.adding(list(items), is_pushed=is_pushed):
-            yield from in_one_commit(self.session, self._write_items([*items.items()]))
-
-    def _write_items(self, items: list[tuple[bytes, bytes]]) -> Steps[None]:
-        yield from self.create()
-        for start in range(0, len(items), REQUESTS_PER_STEP):
-            some = items[start : start + REQUESTS_PER_STEP]
-            yield from self.key.write({name: list_entries.stored(item) for name, item in some})
-
-    @contextmanager
-    def adding(self, names: list[bytes], *, is_pushed: bool = False) -> Iterator[None]:
-        """Count items once the block has written them, and wake the commands that wait for one."""
-        memory = self.memory
-        for name in names:
-            memory.begin_add(name)
-        try:
-            yield
-        except BaseException:
-            for name in names:
-                memory.end_as_unknown(name)
-            raise
-        for name in names:
-            memory.end_as_item(name, is_pushed=is_pushed)
-        memory.newest = max(memory.newest, self.key.stamp)
-        self.after_change()
-        announce(self.session, self.key.key)
+    def next_name(self, is_right: bool) -> bytes:
+        """Return a name that lies beyond one end of the list."""
+        stamp = max(self.key.stamp, self.memory.newest + 1)
+        return list_entries.position(stamp, is_right, self.host.random.randbytes(CALL_ID_BYTES))
 
     def create(self) -> Steps[None]:
         """Do as `TypedKey.create`, and keep the memory in step."""
@@ -383,7 +366,7 @@ class HomeList:
         key, memory = self.key, self.memory
         if self._is_outdated:
             return  # The list has expired. Removing its expiry would bring its items back.
-        if key.has_type and key.header.expiry and not (memory.length or memory.in_flight):
+        if key.has_type and key.header.expiry and memory.is_empty and not memory.in_flight:
             memory.retired = max(key.header.created, memory.created)
             header = key.header._replace(created=memory.retired)
             with suppress(CommandError):  # The next push removes the expiry then.
@@ -452,7 +435,7 @@ class Walk:
 
     def _cut_widest_gap(self, items: list[Member]) -> None:
         if pairs := list(pairwise(sorted([each.name for each in items]))):
-            left, right = max(pairs, key=lambda pair: offset_of(pair[1]) - offset_of(pair[0]))
+            left, right = max(pairs, key=lambda pair: distance(*pair))
             self._home.memory.cut(after(left), right, self._watch)
 
 

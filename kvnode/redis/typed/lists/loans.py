@@ -150,13 +150,13 @@ def _pack(memory: ListMemory) -> list[bytes]:
     numbers = [b"%d" % getattr(memory, name) for name in _NUMBERS]
     pushed = [memory.last_pushed.get(is_right, b"") for is_right in (False, True)]
     bounds = [bound for stretch in memory.stretches.ranges for bound in stretch]
-    return [*numbers, b"1" * memory.is_counted, *pushed, *bounds]
+    return [*numbers, b"1" * memory.is_counted, b"1" * memory.is_covered, *pushed, *bounds]
 
 
 def _unpack(memory: ListMemory, state: list[Any]) -> None:
     for name, number in zip(_NUMBERS, state, strict=False):
         setattr(memory, name, int(number))
-    is_counted, left, right, *bounds = state[len(_NUMBERS) :]
-    memory.is_counted = bool(is_counted)
+    is_counted, is_covered, left, right, *bounds = state[len(_NUMBERS) :]
+    memory.is_counted, memory.is_covered = bool(is_counted), bool(is_covered)
     memory.last_pushed = {end: name for end, name in ((False, left), (True, right)) if name}
     memory.stretches.ranges = [*zip(bounds[::2], bounds[1::2], strict=True)]

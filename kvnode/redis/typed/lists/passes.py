@@ -1,7 +1,7 @@
 """The pass over a whole list, which counts its items and finds those that the home has missed.
 
 Such items have come through hints, a restore or another home. Commands go on during a pass, unless
-the memory is new or invalid.
+they need the length, and the memory is new or invalid.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def has_just_had_long_pass(memory: ListMemory, now_ms: int) -> bool:
 def start_pass(session: Session, key: bytes, memory: ListMemory) -> None:
     """Start a pass in the background, unless one is running."""
     if memory.passing is None:
-        memory.passing = asyncio.Event()
+        memory.passing, memory.pass_began_ms = asyncio.Event(), session.host.wall_ms()
         session.host.spawn(without_use(patiently(session.host, _run(session, key, memory.passing))))
 
 
@@ -115,7 +115,6 @@ def count(session: Session, name: bytes, memory: ListMemory) -> Steps[bool]:
             run_start = _cover(memory, items, run_start)
             if page.members or not page.cursor:
                 _count_to(watch, page.members[-1].name if page.cursor else LAST, len(items))
-            memory.has_found_item |= watch.count > 0
             if not page.cursor:
                 memory.length, memory.is_counted = max(0, watch.count), True
                 return True
@@ -123,6 +122,8 @@ def count(session: Session, name: bytes, memory: ListMemory) -> Steps[bool]:
                 raise CommandError(why, "TRYAGAIN")
             if memory.is_counted:
                 yield from sleep(min(1.0, max(0, host.wall_ms() - began_ms) / 1_000))
+            else:
+                memory.length = max(memory.length, watch.count)
             began_ms = host.wall_ms()
             memory.pass_pages += 1
             page = yield from key.page(_ALL, PAGE_ITEMS, page.cursor)

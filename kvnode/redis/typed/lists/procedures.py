@@ -24,6 +24,7 @@ from kvnode.redis.typed.lists import claims
 from kvnode.redis.typed.lists.home import HomeList
 from kvnode.redis.typed.lists.loans import call_list, memory_of
 from kvnode.redis.typed.lists.passes import PAGE_ITEMS
+from kvnode.redis.typed.lists.storing import Origin, store
 from kvnode.redis.values.headers import MEMBER_PROBES, scan_for_member
 from kvnode.runtime.clients.validation import EXPIRED
 from kvproto.formats.conditional import Verdict
@@ -40,22 +41,27 @@ def _open(home: HomeList, arguments: list[bytes], cleanup: ExitStack) -> Steps[N
 
 
 def on_list(
-    *, writes: bool, repeatable: bool = False, needs_count: bool = True, opening: _Opening = _open
-) -> Callable[[_Body], Procedure]:
+    *, writes: bool, repeatable: bool = False, needs_count: bool = True, is_push: bool = False,
+    opening: _Opening = _open,
+) -> Callable[[_Body], Procedure]:  # fmt: skip
     """Return a decorator that makes a home procedure of a function of an opened list.
 
     `opening` opens the list. What it adds to the stack is closed when the procedure ends.
+    `needs_count` and `is_push` are as for `HomeList`.
     """
 
     def register(body: _Body) -> Procedure:
         @wraps(body)
         def procedure(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Reply]:
             with memory_of(session, key) as memory, ExitStack() as cleanup:
-                home = HomeList(session, key, memory, writes=writes, is_push=not needs_count)
+                home = HomeList(
+                    session, key, memory, writes=writes, is_push=is_push, needs_count=needs_count
+                )
                 yield from opening(home, arguments, cleanup)
-                if needs_count:
+                if not is_push:
                     yield from claims.resolve_claims(home)
-                    home.require_counted()
+                    if needs_count:
+                        home.require_counted()
                 try:
                     reply = yield from body(home, arguments)
                     if not writes and home.key.watermark < home.memory.watermark:
@@ -100,11 +106,17 @@ def list_has_items(session: Session, key: bytes, arguments: list[bytes]) -> Step
             return None
         if home.key.watermark > int(arguments[0]):
             return None
-        if not memory.is_counted and memory.has_found_item:
-            return 1
         yield from claims.resolve_claims(home)
-        home.require_counted()
-        return None if memory.watermark > int(arguments[0]) else int(memory.length > 0)
+        has_items = memory.length > 0
+        if not memory.is_counted:
+            with home.walk(False) as walk:
+                has_items = bool((yield from walk.next(1)))
+        return None if memory.watermark > int(arguments[0]) else int(has_items)
+
+
+def exists(session: Session, key: bytes) -> Steps[bool]:
+    """Return whether a list may have an item. A key of another type counts as having one."""
+    return (yield from call_list(session, key, list_has_items, [b"%d" % (1 << 64)])) != 0
 
 
 def _has_items(session: Session, key: bytes, watermark: int) -> Steps[bool]:
@@ -218,37 +230,6 @@ def _at(home: HomeList, index: int) -> Steps[Member | None]:
 # ---- adding ----------------------------------------------------------------------------------
 
 
-@on_list(writes=True, needs_count=False)
-def list_push(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
-    """Add items, and return the length. The flags are "at the right" and "only if it exists"."""
-    is_right, must_exist, *items = arguments
-    if must_exist:
-        home.require_counted()
-        if not home.memory.length:
-            return 0
-    return (yield from home.push(items, bool(is_right)))
-
-
-@on_list(writes=True, repeatable=True, needs_count=False)
-def list_push_at(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
-    """Add items under the positions that precede them. Return the length and the newest timestamp.
-
-    Raises:
-        CommandError: The positions are neither beyond the list's end, nor from an earlier run.
-    """
-    memory, items = home.memory, dict(zip(arguments[::2], arguments[1::2], strict=True))
-    stamps = [abs(list_entries.offset_of(name)) for name in items]
-    if min(stamps) <= memory.newest:
-        found = yield from home.key.run(home.key.reads([*items]))
-        if not any(each.timestamp for each in found):
-            raise CommandError("the list has newer items than these positions", "TRYAGAIN")
-        memory.is_suspect = True  # Its count may have missed some of them.
-        items = {x: items[x] for x, each in zip(items, found, strict=True) if not each.timestamp}
-    memory.newest = max(memory.newest, *stamps)
-    yield from home.add(items, is_pushed=True)
-    return [memory.length, memory.newest]
-
-
 @on_list(writes=True)
 def list_insert(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Add an item after, or else before, the first pivot. Return the length, or -1 without one."""
@@ -260,14 +241,15 @@ def list_insert(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
         if (neighbours := (yield from _gap(home, pivot, is_after))) is None:
             return -1
         left, right = neighbours
-        if not (left and right):
-            return (yield from home.push([item], is_right=not right))
-        name = list_entries.between(left, right, home.host.random)
+        if left and right:
+            name = list_entries.between(left, right, home.host.random)
+        else:
+            name = home.next_name(is_right=not right)
         try:
             home.key.require_storable(name, b"")
         except CommandError:
             raise CommandError("too many items were inserted at this place in the list") from None
-        yield from home.add({name: item})
+        yield from store(home, name, home.key.stamp, [item], Origin.INSERT)
     return home.memory.length
 
 
@@ -309,7 +291,7 @@ def _open_for_pop(home: HomeList, arguments: list[bytes], cleanup: ExitStack) ->
     yield from home.open()
 
 
-@on_list(writes=True, repeatable=True, opening=_open_for_pop)
+@on_list(writes=True, repeatable=True, needs_count=False, opening=_open_for_pop)
 def list_pop(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Claim items at one end. Return them, and the arguments that release their claims."""
     command, is_right, count = arguments[0], bool(arguments[1]), int(arguments[2])
@@ -325,7 +307,7 @@ def _open_for_pops(home: HomeList, arguments: list[bytes], cleanup: ExitStack) -
     yield from home.open()
 
 
-@on_list(writes=True, opening=_open_for_pops)
+@on_list(writes=True, needs_count=False, opening=_open_for_pops)
 def list_pop_each(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Make the first attempts of several single pops. The arguments are the end and their ids.
 
@@ -352,13 +334,13 @@ def _claim_items(home: HomeList, commands: list[bytes], is_right: bool) -> Steps
     return popped
 
 
-@on_list(writes=True, repeatable=True, needs_count=False)
+@on_list(writes=True, repeatable=True, needs_count=False, is_push=True)
 def list_give_back(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Turn claims into items again, because their reply was never sent."""
     return _give_back(home, arguments, is_move=False)
 
 
-@on_list(writes=True, repeatable=True, needs_count=False)
+@on_list(writes=True, repeatable=True, needs_count=False, is_push=True)
 def list_undo_move(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Turn the claim of a move into an item again, unless a retry has taken it over."""
     return _give_back(home, arguments, is_move=True)
@@ -373,13 +355,13 @@ def _give_back(home: HomeList, arguments: list[bytes], *, is_move: bool) -> Step
     return None
 
 
-@on_list(writes=True, repeatable=True, opening=_open_for_pop)
+@on_list(writes=True, repeatable=True, needs_count=False, opening=_open_for_pop)
 def list_move(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Claim an item at one end, and put it at one end of a list. Reply as `list_pop` does."""
     command, is_right, key, is_to_right = arguments
 
     def claim_item() -> Steps[claims.Popped]:
-        if not home.memory.length:
+        if home.memory.is_empty:
             return claims.Popped([])
         destination = yield from claims.destination_in(home, key, bool(is_to_right))
         popped = yield from claims.pop(home, [command], bool(is_right), destination)

@@ -99,7 +99,7 @@ def list_trim(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     return None
 
 
-@on_list(writes=True)
+@on_list(writes=True, needs_count=False)
 def list_take(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Delete items at one end of a borrowed list. Return their names, values and timestamps."""
     is_right, count = bool(arguments[0]), int(arguments[1])

@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any
 
 from kvnode.core.typed_keys import KeyType
-from kvnode.redis.procedures.steps import Steps, write_all
+from kvnode.redis.procedures.steps import Steps, as_node, write_all
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.list_entries import COMMAND_ID_BYTES, Claim, command_id, item_in
 from kvnode.redis.state.session import Host, Session, node_session
@@ -28,6 +28,7 @@ from kvnode.redis.typed.homes import Procedure, call_home
 from kvnode.redis.typed.keys import Member, TypedKey
 from kvnode.redis.typed.lists import claims, procedures, removals
 from kvnode.redis.typed.lists.loans import borrow, call_list
+from kvnode.redis.typed.lists.pushes import push
 from kvnode.redis.values.attempts import under_terms
 from kvnode.redis.values.buffer import after_commit, buffer_of
 from kvnode.redis.values.wholes import as_whole, new_moment
@@ -89,13 +90,12 @@ def move_borrowed(
 ) -> Steps[bytes | None]:
     """Move an item from one list to another, in the command's buffer."""
     yield from borrow(session, key)
-    if not (yield from call_list(session, key, procedures.list_length, [])):
+    if not (yield from procedures.exists(session, key)):
         return None  # Redis does not look at the destination then.
-    yield from borrow(session, destination)
-    yield from call_list(session, destination, procedures.list_length, [])  # It checks the type.
+    yield from as_node(TypedKey(session, destination, KeyType.LIST).open())  # It checks the type.
     for taken in (yield from _take_borrowed(session, key, end, 1)):
         item = item_in(taken.value)
-        yield from call_list(session, destination, procedures.list_push, [to, b"", item])
+        yield from push(session, destination, to, [item])
         return item
     return None
 

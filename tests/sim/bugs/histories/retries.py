@@ -99,3 +99,9 @@ def two_callers_pop_a_count_without_isolation():
 def the_reply_of_an_increment_is_lost():
     yield "&counter.hash", _FILLED_US, _SICK, "incr n 1"
     yield "&counter.hash", ONSET_US + 10_000, _SICK, "incr n 4"
+
+
+@history(_play, "a retried push has a new position", fault="lost replies")
+def the_reply_of_a_push_is_lost():
+    yield "&log.list", _FILLED_US, _SICK, "extend j1"
+    yield "&log.list", ONSET_US + 10_000, _SICK, "extend j2 j3", "extendleft j4 j5"

@@ -20,7 +20,9 @@ def run(nodes, command, **options):
 
 
 @pytest.mark.parametrize("fault", [DIES, FREEZES])
-@pytest.mark.parametrize("command", ["DEL k", "HSET k f v", "PEXPIRE k 5", "ZINCRBY k 1 a"])
+@pytest.mark.parametrize(
+    "command", ["DEL k", "HSET k f v", "PEXPIRE k 5", "ZINCRBY k 1 a", "RPUSH k a"]
+)
 def test_a_retry_follows_the_end_of_the_first_attempt_within_a_second(command, fault):
     failed, other = nodes = Node(fault), Node(ONE)
     result, seconds = run(nodes, command)
@@ -29,6 +31,27 @@ def test_a_retry_follows_the_end_of_the_first_attempt_within_a_second(command, f
     assert retry.until > retry.after >= failed.end
     assert (first.attempt.number, retry.attempt.number) == (0, 1)
     assert retry.attempt.call_id == first.attempt.call_id
+
+
+def test_a_push_keeps_its_position_once_it_may_have_been_stored():
+    failed, other = nodes = Node(DIES), Node(ONE, position=7)
+    assert run(nodes, "LPUSH k a")[0] == 1
+    (first,), (retry,) = failed.requests, other.requests
+    assert retry.attempt.position == first.attempt.position > 0
+
+
+def test_a_declined_push_goes_to_the_same_node_with_the_position_that_it_got():
+    home, other = nodes = Node(ONE, position=7), Node(ONE)
+    assert run(nodes, "RPUSH k a")[0] == 1
+    first, second = (each.attempt for each in home.requests)
+    assert (second.position, second.is_position_final, second.number) == (7, True, 0)
+    assert (first.is_position_final, other.requests) == (False, [])
+
+
+def test_a_push_is_not_repeated_once_the_tombstone_of_its_item_may_be_gone():
+    uncertain = [pb.CommandReply(error=pb.CommandError(code="UNCERTAIN", cause=pb.UNCERTAIN))]
+    error, seconds = run([Node(uncertain, run_s=1)], "RPUSH k a", timeout_s=300)
+    assert (type(error), seconds < kvclient.Bounds().skew_ms / 1_000) == (kvclient.Uncertain, True)
 
 
 def test_a_read_leaves_a_frozen_node_within_a_second_and_later_calls_avoid_it():
@@ -76,39 +99,39 @@ def test_a_write_after_a_failed_call_follows_the_end_of_that_call():
     assert other.requests[-1].after >= frozen.requests[0].until
 
 
-def test_a_push_is_not_entrusted_to_a_node_that_froze_before_the_call():
+def test_a_trim_is_not_entrusted_to_a_node_that_froze_before_the_call():
     async def test(connection):
         await connection.run("LLEN k")
         frozen.is_frozen = True
         await asyncio.sleep(1)
-        return await connection.run("RPUSH k a")
+        return await connection.run("LTRIM k 0 1")
 
     frozen, other = nodes = Node(ONE), Node(ONE)
     result, seconds = on_nodes(nodes, test)
     assert (result, len(frozen.requests), len(other.requests), seconds < 2) == ([1], 1, 1, True)
 
 
-def test_a_push_whose_node_stays_frozen_is_uncertain_at_its_deadline():
+def test_a_trim_whose_node_stays_frozen_is_uncertain_at_its_deadline():
     _, other = nodes = Node(FREEZES), Node(ONE)
-    error, seconds = run(nodes, "RPUSH k a", timeout_s=20)
+    error, seconds = run(nodes, "LTRIM k 0 1", timeout_s=20)
     assert (type(error), other.requests, round(seconds)) == (kvclient.Uncertain, [], 20)
     assert "read the key" in str(error)
 
 
 @pytest.mark.parametrize("pause_s", [0.5, 1.5, 3, 15])
-def test_a_push_waits_for_its_paused_node_while_other_calls_leave_it(pause_s):
+def test_a_trim_waits_for_its_paused_node_while_other_calls_leave_it(pause_s):
     async def test(connection):
         await connection.run("LLEN k")
         paused.is_frozen, began = True, connection.time()
         asyncio.get_running_loop().call_later(pause_s + 0.2, paused.resume)
-        pushing = asyncio.ensure_future(connection.run("RPUSH k a", timeout_s=20))
-        assert await connection.run("LLEN k") == await connection.run("RPUSH k b") == [1]
+        trimming = asyncio.ensure_future(connection.run("LTRIM k 0 1", timeout_s=20))
+        assert await connection.run("LLEN k") == await connection.run("LTRIM k 0 2") == [1]
         assert connection.time() - began < 0.7
-        return await pushing
+        return await trimming
 
     paused, other = nodes = Node(ONE), Node(ONE)
     assert on_nodes(nodes, test)[0] == [1]
-    assert [each.commands[0].arguments[-1] for each in other.requests] == [b"k", b"b"]
+    assert [each.commands[0].arguments[-1] for each in other.requests] == [b"k", b"2"]
 
 
 def test_a_pause_does_not_slow_down_the_detection_of_the_next_one():

@@ -36,7 +36,7 @@ def run(commands, *answers, **options):
 @pytest.mark.parametrize(
     "command",
     [
-        "RPUSH k a", "spop k 2", "HINCRBY k f 1", "ZADD k GT 1 a 2 b",
+        "RPUSHX k a", "spop k 2", "HINCRBY k f 1", "ZADD k GT 1 a 2 b",
         "SET k v NX", "XADD k * f v", "LTRIM k 1 -1", "EVAL script 0",
     ],
 )  # fmt: skip

@@ -73,7 +73,9 @@ async def test_random_commands_agree_with_a_python_list(site, rng):
 
 @pytest.mark.parametrize("side", ["left", "right", "random"])
 def test_there_is_always_a_position_between_two_neighbours(rng, side):
-    left, right = (list_entries.position(stamp, True, rng) for stamp in (1 << 56, 1 + (1 << 56)))
+    left, right = (
+        list_entries.position(stamp, True, rng.randbytes(8)) for stamp in (1 << 56, 1 + (1 << 56))
+    )
     for _ in range(300):
         name = list_entries.between(left, right, rng)
         assert left < name < right
@@ -84,7 +86,7 @@ def test_there_is_always_a_position_between_two_neighbours(rng, side):
 
 def test_stretches_are_bounded_and_never_lose_a_name(rng):
     stretches, held = Stretches(), set()
-    names = [list_entries.position(stamp, True, rng) for stamp in range(1, 200)]
+    names = [list_entries.position(stamp, True, rng.randbytes(8)) for stamp in range(1, 200)]
     for _ in range(1_000):
         first = rng.randrange(len(names))
         some = names[first : first + rng.randint(1, 3)]

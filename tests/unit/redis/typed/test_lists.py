@@ -19,7 +19,7 @@ from kvnode.redis.state.list_memory import ListMemories
 from kvnode.redis.state.session import node_session
 from kvnode.redis.state.terms import Allowance, Attempt, Terms
 from kvnode.redis.typed.keys import Span, TypedKey
-from kvnode.redis.typed.lists import claims, passes, procedures, takers
+from kvnode.redis.typed.lists import claims, passes, procedures, pushes, storing, takers
 from kvnode.redis.typed.lists.home import HomeList
 from kvnode.redis.values.headers import member_scan, retire_if_empty
 from kvnode.runtime.clients.requests import ConditionalCall, ScanRequest, Write
@@ -236,7 +236,7 @@ async def test_an_item_keeps_its_place_however_often_it_is_requeued(site, monkey
     assert (await redis("LLEN", "k"), len(names), len(names[0])) == (92, 92, 32)
 
 
-@pytest.mark.parametrize("step", ["_put", "list_release"])
+@pytest.mark.parametrize("step", ["store_again", "list_release"])
 @pytest.mark.parametrize("is_repeated", [False, True])
 @pytest.mark.site(pop_in_doubt_ms=HOUR_MS)
 async def test_an_interrupted_requeue_is_completed_once(site, monkeypatch, step, is_repeated):
@@ -435,7 +435,7 @@ async def test_restored_claims_are_requeued_or_moved_unless_their_item_was_delet
     before = host.clock.last
     await redis.pipeline("DEL k", "RPUSH k kept")
     now = host.clock.last
-    names = [list_entries.position(now + at, True, host.random) for at in range(1, 5)]
+    names = [list_entries.position(now + at, True, b"unique") for at in range(1, 5)]
     restored = [
         Claim(COMMAND, b"deleted", before),
         Claim(COMMAND, b"popped", now),
@@ -595,8 +595,9 @@ async def test_a_new_home_finds_a_push_that_was_still_running_at_the_old_one(
     with old.use("default", b"k") as memory:
         running = HomeList(session_of(site), b"k", memory, writes=True)
         await site.run_steps(running.open())
+        name = running.next_name(is_right=True)
         assert await redis("RPUSH", "k", "c") == 2
-        await site.run_steps(running.push([b"b"], is_right=True))
+        await site.run_steps(storing.store(running, name, running.key.stamp, [b"b"]))
     assert await redis.pipeline(command) == [expected]
 
 
@@ -685,7 +686,7 @@ async def test_a_pop_sees_a_push_that_follows_its_first_read(site, no_passes, mo
     def overtaken(home, reads=()):
         monkeypatch.setattr(claims.HomeList, "open", opening)
         results = yield from opening(home, reads)
-        yield from procedures.list_push(session_of(site), b"k", [b"1", b"", b"b"])
+        yield from pushes.push(session_of(site), b"k", b"1", [b"b"])
         return results
 
     monkeypatch.setattr(claims.HomeList, "open", overtaken)
@@ -884,25 +885,3 @@ async def test_a_refused_trim_leaves_the_list_whole(site, monkeypatch):
     assert isinstance(await redis("LTRIM", "k", "1", "0"), Error)
     assert await redis("LLEN", "k") == 3
     assert await redis("LRANGE", "k", "0", "-1") == [b"a", b"b", b"c"]
-
-
-async def test_a_push_at_given_positions_counts_once_even_after_a_pop(site):
-    redis, host = site.connect(), site.redis.host
-    await redis("RPUSH", "k", "a")
-    stamps = [host.clock.tick(host.wall_ms()) for _ in "bc"]
-    b, c = (list_entries.position(each, True, host.random) for each in stamps)
-    assert (await at_home(site, procedures.list_push_at, b"k", b, b"b", c, b"c"))[0] == 3
-    assert await redis("RPOP", "k") == b"c"
-    assert (await at_home(site, procedures.list_push_at, b"k", b, b"b", c, b"c"))[0] == 2
-    assert await redis("LRANGE", "k", 0, -1) == [b"a", b"b"]
-
-
-@pytest.mark.parametrize("ahead_ms", [5_000, HOUR_MS])
-async def test_a_transactions_push_goes_to_the_end_of_a_list_whose_home_had_a_fast_clock(
-    site, ahead_ms
-):
-    redis, host = site.connect(), site.redis.host
-    name = list_entries.position((host.wall_ms() + ahead_ms) << LOGICAL_BITS, True, host.random)
-    await at_home(site, procedures.list_push_at, b"k", name, b"a")
-    assert (await redis.pipeline("MULTI", "RPUSH k b c", "EXEC"))[-1] == [3]
-    assert await redis("LRANGE", "k", 0, -1) == [b"a", b"b", b"c"]
