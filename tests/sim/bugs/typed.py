@@ -198,7 +198,7 @@ def _releases_before_the_put():
 @mutant("late move under the watermark", breaks="14-item-stays")
 def _late_move_keeps_its_timestamp():
     """An LMOVE that is completed much later keeps its timestamp, which no longer counts."""
-    return [(storing, "is_long_ago", lambda *_: False)]
+    return [(storing, "may_keep_stamp", lambda *_: True)]
 
 
 @mutant("push joins the batch", breaks="14-push-follows")

@@ -23,6 +23,7 @@ from kvnode.redis.state import list_entries
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.blocking import announce
 from kvnode.redis.typed.homes import home_procedure
+from kvnode.redis.typed.keys import TypedKey
 from kvnode.redis.typed.lists.home import ITEMS_PER_COMMIT, HomeList
 from kvnode.redis.values.buffer import in_one_commit, keep_order
 from kvproto.formats.timestamps import ms_of_hlc
@@ -75,9 +76,13 @@ def list_put(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Repl
         return (yield from store_again(home, first, int(stamp), items))
 
 
-def is_long_ago(home: HomeList, stamp: int) -> bool:
-    """Return whether a move began so long ago that its destination may have been cleaned up."""
-    return ms_of_hlc(stamp) < home.key.now_ms - 2 * home.host.limits.max_skew_ms
+def may_keep_stamp(key: TypedKey, stamp: int) -> bool:
+    """Return whether a new item with this timestamp counts until a later delete or expiry.
+
+    The cleanup job can raise the watermark over an old timestamp, although nobody deletes the key.
+    """
+    is_recent = ms_of_hlc(stamp) >= key.now_ms - 2 * key.session.host.limits.max_skew_ms
+    return is_recent and key.watermark < stamp <= key.stamp
 
 
 def _store_all(
@@ -120,8 +125,8 @@ def _store_some(
     if origin is Origin.REQUEUE:
         if stamp <= key.watermark:
             return
-    elif not key.watermark < stamp <= key.stamp or is_long_ago(home, stamp):
-        stamp = key.stamp  # The cleanup job raises the watermark even if nobody deletes the key.
+    elif not may_keep_stamp(key, stamp):
+        stamp = key.stamp
     # An item that is still there is written again, because only one replica may have it.
     values = {
         name: value
