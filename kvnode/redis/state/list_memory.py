@@ -23,7 +23,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from kvnode.redis.protocol.replies import CommandError
-from kvnode.redis.state.list_entries import FIRST, LAST, after, distance, offset_of
+from kvnode.redis.state.list_entries import FIRST, LAST, after, distance, offset_of, position
 
 LISTS_REMEMBERED_MAX = 8_192
 """The most idle lists that a node remembers. It forgets the one that it has used least recently."""
@@ -164,6 +164,8 @@ class ListMemory:
     """Until `is_counted`, whether the stretches contain all items."""
     surveyed: set[bool] = field(default_factory=set)
     """Until `is_counted`, the ends whose claims are known. Right is True."""
+    recounted_ms: int = 0
+    """When another home's changes last made this one start its count over."""
     passing: asyncio.Event | None = None
     """Exists while a pass runs, and is set when it ends."""
     pass_error: CommandError | None = None
@@ -207,6 +209,12 @@ class ListMemory:
         if not (self.is_counted or self.is_covered):
             self.stretches.cover(FIRST, LAST)
             self.is_covered = True
+
+    def cover_since(self, stamp: int) -> None:
+        """Let scans find the items that another home has pushed since a timestamp."""
+        self.stretches.cover(FIRST, position(stamp, False, b""))
+        self.stretches.cover(position(stamp, True, b""), LAST)
+        self.surveyed.clear()
 
     def clear(self) -> None:
         """Note that the list has no items."""

@@ -221,17 +221,18 @@ def widen_latches(session: Session, keyspace: str, modes: Modes) -> Steps[None]:
     yield from take_latches(session, {**_suspend_if_alone(session), keyspace: modes})
 
 
-def without_latches(session: Session, pause: Steps[None]) -> Steps[None]:
-    """Wait for a lease, and let other commands use the keys meanwhile if that is safe.
+def without_latches(session: Session, pause: Steps[T]) -> Steps[T]:
+    """Wait for something, and let other commands use the keys meanwhile if that is safe.
 
-    The lease may be a dead node's, and commands that do not need it must not wait until it ends.
+    It may be a dead node's lease, and commands that do not need that must not wait until it ends.
 
     Raises:
         CommandError: The latches could not be taken again.
     """
     wanted = _suspend_if_alone(session)
-    yield from pause
+    result = yield from pause
     yield from take_latches(session, wanted)
+    return result
 
 
 def between_commands(session: Session, keys: Iterable[bytes], read: Steps[T]) -> Steps[T]:

@@ -33,7 +33,7 @@ from kvnode.redis.values.headers import header_write, retire
 from kvnode.redis.values.stored import generation_of
 from kvnode.runtime.clients.requests import Request
 from kvproto.formats.reasons import Reason
-from kvproto.formats.timestamps import ms_of_hlc
+from kvproto.formats.timestamps import LOGICAL_BITS, ms_of_hlc
 from kvproto.policy.command_retries import CALL_ID_BYTES
 
 STILL_COUNTING = "the list has a new home, which is still counting its items: try again"
@@ -162,8 +162,7 @@ class HomeList:
     def _update_memory(self, is_probe: bool) -> Steps[None]:
         key, memory = self.key, self.memory
         self._check_watermark()
-        is_foreign = key.header.created > memory.created
-        if is_foreign and not passes.has_just_had_long_pass(memory, key.now_ms):
+        if key.header.created > memory.created:
             memory.may_lack_pushes |= self._is_push
             yield from self._take_over(is_probe)
         elif memory.is_takeover_unwritten and key.has_type and not is_probe:
@@ -184,10 +183,15 @@ class HomeList:
                 yield from self._await_short_pass()
 
     def _count_again(self) -> None:
-        """Have a pass come soon. The length counts until then only if the list is large."""
-        self.memory.is_suspect = True
-        if not passes.is_large(self.memory):
-            self.memory.invalidate()
+        """Have a pass come soon, because another home has changed the list."""
+        memory, now_ms = self.memory, self.host.wall_ms()
+        memory.is_suspect = True
+        if passes.is_recount_costly(memory, now_ms):
+            overlap = 2 * self.host.limits.timeout_ms << LOGICAL_BITS
+            memory.cover_since(max(1, min(memory.newest, now_ms << LOGICAL_BITS) - overlap))
+        else:
+            memory.recounted_ms = now_ms
+            memory.invalidate()
 
     def after_change(self) -> None:
         """Have the list counted again if it has expired or was deleted during this command."""
@@ -222,8 +226,8 @@ class HomeList:
     def _take_over(self, is_probe: bool) -> Steps[None]:
         """Count the list again, and make the previous home do so if it ever returns."""
         key, memory = self.key, self.memory
-        if memory.is_counted:
-            memory.invalidate()
+        if memory.is_counted or memory.is_covered:
+            self._count_again()
         if not key.has_type:
             memory.created = key.header.created  # Another home would have to create the key.
         elif not is_probe:
@@ -264,6 +268,15 @@ class HomeList:
                 return
             if self.host.wall_ms() >= ends_ms:
                 return
+
+    def await_length(self) -> Steps[int]:
+        """Return the length once it is counted, or an estimate if the pass is taking long."""
+        memory, most_ms = self.memory, self.host.limits.timeout_ms // 2
+        while memory.passing and not memory.is_counted:
+            if self.host.wall_ms() - memory.pass_began_ms >= most_ms:
+                break
+            yield from self._await_pass()
+        return memory.length
 
     def _await_short_pass(self) -> Steps[None]:
         """Wait briefly for a pass, and on a slow node for as long as it reads its first page."""

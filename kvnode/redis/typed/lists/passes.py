@@ -45,15 +45,15 @@ def interval_ms(memory: ListMemory) -> int:
     return min(max(_INTERVAL_MIN_MS, _REST_TIMES * memory.pass_took_ms), _INTERVAL_MAX_MS)
 
 
-def is_large(memory: ListMemory) -> bool:
-    """Return whether a list's last pass has taken long."""
-    return memory.pass_took_ms > _INTERVAL_MIN_MS
+def is_recount_costly(memory: ListMemory, now_ms: int) -> bool:
+    """Return whether starting over could keep a long list from ever having a length.
 
-
-def has_just_had_long_pass(memory: ListMemory, now_ms: int) -> bool:
-    """Return whether another pass now would keep a large list from serving commands."""
-    rest_ms = _SUSPECT_REST_TIMES * memory.pass_took_ms
-    return is_large(memory) and now_ms < memory.passed_ms + rest_ms
+    That happens while two homes alternate on it.
+    """
+    if not memory.is_counted:
+        return memory.passing is not None and now_ms - memory.pass_began_ms > _INTERVAL_MIN_MS
+    due_ms = memory.recounted_ms + (1 + _SUSPECT_REST_TIMES) * memory.pass_took_ms
+    return memory.pass_took_ms > _INTERVAL_MIN_MS and now_ms < due_ms
 
 
 def start_pass(session: Session, key: bytes, memory: ListMemory) -> None:

@@ -12,20 +12,31 @@ Invariant: an item keeps its name once it may have been stored.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.replies import CommandError, Reply
 from kvnode.redis.state.list_entries import offset_of, position
 from kvnode.redis.state.session import Session
-from kvnode.redis.state.terms import Placement
+from kvnode.redis.state.terms import Attempt, Placement
 from kvnode.redis.typed.homes import call_home, home_procedure
 from kvnode.redis.typed.lists.home import HomeList
 from kvnode.redis.typed.lists.loans import call_list, may_borrow, memory_of
 from kvnode.redis.typed.lists.previous_release import list_push
 from kvnode.redis.typed.lists.storing import list_put, store
 from kvnode.redis.values.buffer import is_upgraded
+from kvnode.redis.values.latching import without_latches
 from kvproto.policy.command_retries import CALL_ID_BYTES
+
+
+class Offered(NamedTuple):
+    """The reply to a first attempt."""
+
+    length: int
+    is_estimate: bool = False
+    """Whether the home is still counting the list."""
+    name: bytes = b""
+    """The name that the first item must get instead, if nothing was stored."""
 
 
 def push(session: Session, key: bytes, end: bytes, items: list[bytes]) -> Steps[int]:
@@ -34,40 +45,56 @@ def push(session: Session, key: bytes, end: bytes, items: list[bytes]) -> Steps[
     Raises:
         CommandError: The push failed, or its outcome is unknown.
     """
-    host, attempt = session.host, session.terms.identified
-    reply: Any
-    if attempt is not None and (placement := attempt.placement) is not None:
-        first = position(placement.position, bool(end), attempt.call_id)
-        if attempt.number:
-            return (yield from _repeat(session, key, first, items))
-        reply = yield from _offer(session, key, first, items, placement.is_final, needs_count=False)
-        if isinstance(reply, bytes):
-            attempt.placement = Placement(abs(offset_of(reply)), is_final=True)
-            raise CommandError("the list has later items than this position", "TRYAGAIN")
-    elif is_upgraded(host):
-        unique = host.random.randbytes(CALL_ID_BYTES)
-        first = position(host.clock.tick(host.wall_ms()), bool(end), unique)
-        reply = yield from _offer(session, key, first, items, is_final=False)
-        if isinstance(reply, bytes):
-            reply = yield from _offer(session, key, reply, items, is_final=True)
-    else:
-        reply = yield from call_home(session, key, list_push, [end, b"", *items])
-    return int(reply)
+    attempt = session.terms.identified
+    if attempt is not None and attempt.placement is not None:
+        return (yield from _push_for_client(session, attempt, key, end, items))
+    host = session.host
+    if not is_upgraded(host):
+        length: Any = yield from call_home(session, key, list_push, [end, b"", *items])
+        return int(length)
+    first = position(
+        host.clock.tick(host.wall_ms()), bool(end), host.random.randbytes(CALL_ID_BYTES)
+    )
+    if (reply := (yield from _offer(session, key, first, items, is_final=False))).name:
+        reply = yield from _offer(session, key, reply.name, items, is_final=True)
+    if reply.is_estimate:  # The other commands on the list need not wait with this one.
+        with suppress(CommandError):
+            length = yield from without_latches(
+                session, call_home(session, key, list_await_length, [])
+            )
+            return max(reply.length, int(length))
+    return reply.length
+
+
+def _push_for_client(
+    session: Session, attempt: Attempt, key: bytes, end: bytes, items: list[bytes]
+) -> Steps[int]:
+    """Make one attempt of a client that has named its items. The length may be an estimate."""
+    assert attempt.placement is not None
+    stamp, is_final = attempt.placement
+    first = position(stamp, bool(end), attempt.call_id)
+    if attempt.number:
+        return (yield from _repeat(session, key, first, items))
+    if (reply := (yield from _offer(session, key, first, items, is_final=is_final))).name:
+        attempt.placement = Placement(abs(offset_of(reply.name)), is_final=True)
+        raise CommandError("the list has later items than this position", "TRYAGAIN")
+    return reply.length
 
 
 def _offer(
-    session: Session, key: bytes, first: bytes, items: list[bytes], is_final: bool,
-    *, needs_count: bool = True,
-) -> Steps[Reply]:  # fmt: skip
+    session: Session, key: bytes, first: bytes, items: list[bytes], *, is_final: bool
+) -> Steps[Offered]:
     """Make a first attempt. If its outcome is unknown, repeat it, at the next home if necessary."""
-    arguments = [first, b"1" * is_final, b"1" * needs_count, *items]
     try:
-        return (yield from call_list(session, key, list_offer, arguments))
+        reply: Any = yield from call_list(
+            session, key, list_offer, [first, b"1" * is_final, *items]
+        )
     except CommandError as error:
         if error.code == "UNCERTAIN" and not may_borrow(session):
             with suppress(CommandError):
-                return (yield from _repeat(session, key, first, items))
+                return Offered((yield from _repeat(session, key, first, items)), is_estimate=True)
         raise
+    return Offered(*reply)
 
 
 def _repeat(session: Session, key: bytes, first: bytes, items: list[bytes]) -> Steps[int]:
@@ -76,22 +103,30 @@ def _repeat(session: Session, key: bytes, first: bytes, items: list[bytes]) -> S
     return int(reply)
 
 
+# ---- at the home -----------------------------------------------------------------------------
+
+
 @home_procedure
 def list_offer(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Reply]:
-    """Store the items of a first attempt, and return the length. Or return a later name for them.
+    """Store the items of a first attempt, or decline their name. The reply is `Offered`.
 
-    The arguments are the first name, whether a home has chosen it, whether the length must be
-    exact, and the items.
+    The arguments are the first name, whether a home has chosen it, and the items.
     """
-    first, is_final, needs_count, *items = arguments
+    first, is_final, *items = arguments
     with memory_of(session, key) as memory:
-        home = HomeList(
-            session, key, memory, writes=True, is_push=True, needs_count=bool(needs_count)
-        )
+        is_borrowed = memory.changes is not None  # The rest of a run may depend on the length.
+        home = HomeList(session, key, memory, writes=True, is_push=True, needs_count=is_borrowed)
         yield from home.open()
-        stamp = abs(offset_of(first))
+        stamp, is_estimate = abs(offset_of(first)), not memory.is_counted
         if first in memory.in_flight:
             raise CommandError("a repeat of this push has overtaken it", "UNCERTAIN")
         if is_final or max(memory.newest, home.key.watermark) < stamp <= home.key.stamp:
-            return (yield from store(home, first, stamp, items))
-        return home.next_name(is_right=offset_of(first) > 0)
+            return [*Offered((yield from store(home, first, stamp, items)), is_estimate)]
+        return [*Offered(0, name=home.next_name(is_right=offset_of(first) > 0))]
+
+
+@home_procedure(reads=True)
+def list_await_length(session: Session, key: bytes, _: list[bytes]) -> Steps[Reply]:
+    """Do as `HomeList.await_length`."""
+    with session.host.lists.use(session.keyspace, key) as memory:
+        return (yield from HomeList(session, key, memory, writes=False).await_length())

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from dataclasses import replace
 
 import pytest
 
@@ -21,6 +22,7 @@ from tests.unit.redis.typed.test_lists import (
     replace_home,
     stall,
 )
+from tests.unit.runtime.builders import until
 
 pytestmark = pytest.mark.usefixtures("no_passes")
 
@@ -235,3 +237,33 @@ async def test_a_list_that_is_emptied_before_it_is_counted_loses_its_ttl(site, s
     assert await redis("RPOP", "k") == b"0"
     let_count_end()
     assert await redis.pipeline("RPUSH k a", "TTL k") == [1, -1]
+
+
+async def test_a_redis_push_waits_for_its_length_without_holding_up_the_pops(site, stall_count):
+    redis = site.connect()
+    await redis("RPUSH", "k", *range(BACKLOG))
+    await replace_home(site)
+    site.redis.host.limits = replace(site.redis.host.limits, timeout_ms=HOUR_MS)
+    let_count_end, requests = stall_count(), record_requests(site)
+    pushing = asyncio.ensure_future(site.connect()("RPUSH", "k", "new"))
+    await until(lambda: any(type(each) is Write and each.collection for each in requests))
+    assert (await redis("LPOP", "k"), pushing.done()) == (b"0", False)
+    let_count_end()
+    assert await pushing == BACKLOG
+
+
+@pytest.mark.parametrize("is_alternating", [False, True])
+async def test_a_home_that_returns_to_a_long_list_finds_the_pushes_of_the_other_home(
+    site, is_alternating
+):
+    redis, host = site.connect(), site.redis.host
+    await redis("RPUSH", "k", "b")
+    old = await replace_home(site)
+    await redis.pipeline("RPUSH k c", "LPUSH k a")
+    await replace_home(site)
+    host.lists = old
+    with old.use("default", b"k") as memory:
+        memory.pass_took_ms, memory.passed_ms = HOUR_MS, host.wall_ms()
+        memory.recounted_ms = host.wall_ms() if is_alternating else 0
+    assert await redis("LRANGE", "k", 0, -1) == [b"a", b"b", b"c"]
+    assert await redis("LLEN", "k") == (1 if is_alternating else 3)
