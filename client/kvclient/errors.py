@@ -151,12 +151,11 @@ class Uncertain(KVError):
     """A write was not acknowledged in time. It may have been applied, or may be applied later.
 
     Call `resolve` to complete the write. A repeated call would be a new write: a put or a delete
-    could replace another client's later value, and an increment or a pop could apply twice.
+    could replace another client's later value, and an increment, a push or a pop could apply twice.
 
-    Writes to typed keys can be resolved too, except for pushes, a list's `remove`, `trim` and
-    assignment, and scripts. Those are applied at most once, so read the key to find out, or push a
-    job again and let it tolerate a second run. Repeat a collection's `delete_range`, and a change
-    of the cluster, its keyspaces or its users.
+    Writes to typed keys can be resolved too, except for a list's `remove`, `trim` and assignment,
+    and scripts. Those are applied at most once, so read the key to find out. Repeat a collection's
+    `delete_range`, and a change of the cluster, its keyspaces or its users.
 
     Attributes:
         entry: The entry that an uncertain `claim` may have removed. None after other calls.

@@ -32,7 +32,7 @@ class Commands(KeyspaceView[Connection]):
         The commands go to a replica of the first key. Each is stored on its own, and one that fails
         does not stop the later ones. To store several writes together, send a script with EVAL.
         The commands use the keyspace's r and w, and not the session. If a node fails, another one
-        is tried, unless that could apply a write such as a push twice.
+        is tried, unless that could apply a write such as LTRIM twice.
 
         Args:
             commands: Up to 1,024 commands, each a sequence of bytes, str, int or float. Only the

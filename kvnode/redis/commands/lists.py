@@ -42,8 +42,8 @@ _KEYS_AND_TIMEOUT = Keys(1, -2, 1)
 
 _PUSH = (
     f"An item must be {CLAIM_BYTES} bytes smaller than `value_bytes`. Items that were pushed on "
-    "both sides of a partition merge in the order of their timestamps. For a moment after a "
-    "node has failed or paused, concurrent pushes can return the same length."
+    "both sides of a partition merge in the order of their timestamps. While a node counts a "
+    "long list, as after a failure, the returned length can be an estimate."
 )
 _IN_DOUBT = (
     "If the client's node fails around the time of the reply, the item is offered again later "

@@ -35,6 +35,9 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
 
     With a `Client` it is a `Sequence`. Calls that remove or replace single items need a majority of
     the key's replicas. Every call raises `WrongType` if the key has another type.
+
+    A push does not wait while a node counts a long list, as after a failure or a restart. The
+    length that it returns is then an estimate, whereas `length` waits for the count.
     """
 
     _type_name = "list"
@@ -54,7 +57,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
             The length of the list afterwards.
 
         Raises:
-            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            Uncertain: The call may have been applied. `resolve` completes it, and applies it once.
             KVError: Any other failure. Nothing was changed.
         """
         return await self._write(
@@ -76,7 +79,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
             The length of the list afterwards.
 
         Raises:
-            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            Uncertain: The call may have been applied. `resolve` completes it, and applies it once.
             KVError: Any other failure. Nothing was changed.
         """
         return await self._write(
@@ -103,7 +106,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
             The length of the list afterwards, or 0 if there were no items to add.
 
         Raises:
-            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            Uncertain: The call may have been applied. `resolve` completes it, and applies it once.
             KVError: Any other failure. Nothing was changed.
         """
         return await self._write_groups(
@@ -134,7 +137,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
             The length of the list afterwards, or 0 if there were no items to add.
 
         Raises:
-            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            Uncertain: The call may have been applied. `resolve` completes it, and applies it once.
             KVError: Any other failure. Nothing was changed.
         """
         return await self._write_groups(

@@ -36,6 +36,9 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
 
     With a `Client` it is a `Sequence`. Calls that remove or replace single items need a majority of
     the key's replicas. Every call raises `WrongType` if the key has another type.
+
+    A push does not wait while a node counts a long list, as after a failure or a restart. The
+    length that it returns is then an estimate, whereas `length` waits for the count.
     """
 
     _type_name = "list"
@@ -55,7 +58,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
             The length of the list afterwards.
 
         Raises:
-            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            Uncertain: The call may have been applied. `resolve` completes it, and applies it once.
             KVError: Any other failure. Nothing was changed.
         """
         return self._write(
@@ -77,7 +80,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
             The length of the list afterwards.
 
         Raises:
-            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            Uncertain: The call may have been applied. `resolve` completes it, and applies it once.
             KVError: Any other failure. Nothing was changed.
         """
         return self._write(
@@ -104,7 +107,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
             The length of the list afterwards, or 0 if there were no items to add.
 
         Raises:
-            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            Uncertain: The call may have been applied. `resolve` completes it, and applies it once.
             KVError: Any other failure. Nothing was changed.
         """
         return self._write_groups(
@@ -135,7 +138,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
             The length of the list afterwards, or 0 if there were no items to add.
 
         Raises:
-            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            Uncertain: The call may have been applied. `resolve` completes it, and applies it once.
             KVError: Any other failure. Nothing was changed.
         """
         return self._write_groups(

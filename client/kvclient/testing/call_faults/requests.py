@@ -166,6 +166,7 @@ async def _fail_pipeline(
         results = await selected.run(cluster, timeout_s)
         replies = dict(zip(sent, results, strict=True))
         pipeline.call_id = call_id  # A move that has succeeded gives it up.
+        pipeline._position = selected._position
     if outcome is Outcome.APPLIED_LATE:
         script.late_writes.append(pipeline)
     elif outcome is Outcome.PARTLY_APPLIED:
@@ -191,7 +192,7 @@ async def _apply_first_step(
     if part.call_id and pipeline.call_id and step[0] == name.upper():
         part.call_id = pipeline.call_id
     await part.run(cluster, timeout_s)
-    pipeline._began = pipeline._began or part._began
+    pipeline._began, pipeline._position = pipeline._began or part._began, part._position
 
 
 def _selected(pipeline: Pipeline, places: Sequence[int]) -> Pipeline:
