@@ -188,3 +188,18 @@ def test_a_command_on_several_keys_tears_only_if_their_replicas_differ(kit, db):
     assert Outcome.PARTLY_APPLIED not in counts(db)
     db.create_keyspace("single", n=1, r=1, w=1)
     assert [0] < counts(db.keyspace("single"))[Outcome.PARTLY_APPLIED] < [20]
+
+
+@slow
+@pytest.mark.parametrize("count", [1, 1_030])
+def test_resolve_completes_a_push_and_stores_each_item_once(kit, db, count):
+    items = [b"%d" % number for number in range(count)]
+    for fault in kit.each_fault():
+        with fault:
+            try:
+                length = db.list("k").extend(items)
+            except Uncertain as error:
+                length = error.resolve()
+            except Unavailable:
+                length = db.list("k").extend(items)
+        assert (length, db.list("k").range()) == (count, items)

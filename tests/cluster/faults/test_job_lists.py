@@ -9,6 +9,9 @@ from contextlib import ExitStack, suppress
 from functools import partial
 
 import pytest
+import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
 
 from kvclient.testing import Cluster
 from tests.support.measurements import report_measurements
@@ -60,6 +63,37 @@ def test_four_producers_and_four_consumers_pass_each_acknowledged_job_once(jobs)
         delivered_late=len(missing),
     )
     assert sorted(consumed) == sorted(acknowledged)
+
+
+@pytest.mark.parametrize("backlog", long_except([1_000, 100_000], 1_000))
+def test_python_and_redis_producers_keep_their_order_while_the_home_fails(backlog):
+    pushed = {name: [] for name in ("old", "append", "extend", "rpush", "script")}
+
+    def produce(name, count, push):
+        jobs = [f"{name} {len(pushed[name]) + at}" for at in range(count)]
+        push(jobs)
+        pushed[name] += jobs
+
+    with Cluster(3) as cluster, ExitStack() as stack:
+        first, second = (stack.enter_context(cluster.client(timeout=60)) for _ in range(2))
+        home, _, other = cluster.replicas_of("jobs")
+        host, port = next(x.address for x in first.topology.members if x.id == other).split(":")
+        stock = redis.Redis(host, int(port), socket_timeout=60, retry=Retry(NoBackoff(), 0))
+        stack.enter_context(stock)
+        queue, same = (db.as_text().list("jobs") for db in (first, second))
+        script = stock.register_script("return redis.call('RPUSH', KEYS[1], unpack(ARGV))")
+        produce("old", backlog, queue.extend)
+        steps = [
+            partial(produce, "append", 1, lambda jobs: queue.append(*jobs)),
+            partial(produce, "extend", 3, same.extend),
+            partial(produce, "rpush", 2, lambda jobs: stock.rpush("jobs", *jobs)),
+            partial(produce, "script", 2, lambda jobs: script(["jobs"], jobs)),
+        ]
+        with working(steps) as raise_errors:
+            kill_and_freeze(cluster, [home], lambda: raise_errors() or len(pushed["rpush"]), 0)
+        until(lambda: len(queue) == sum(map(len, pushed.values())), within_s=600, what="a count")
+        stored = list(queue)
+    assert {name: [x for x in stored if x.startswith(name)] for name in pushed} == pushed
 
 
 def by_move(db, worker):

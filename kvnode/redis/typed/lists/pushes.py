@@ -52,17 +52,14 @@ def push(session: Session, key: bytes, end: bytes, items: list[bytes]) -> Steps[
     if not is_upgraded(host):
         length: Any = yield from call_home(session, key, list_push, [end, b"", *items])
         return int(length)
-    first = position(
-        host.clock.tick(host.wall_ms()), bool(end), host.random.randbytes(CALL_ID_BYTES)
-    )
+    stamp, unique = host.clock.tick(host.wall_ms()), host.random.randbytes(CALL_ID_BYTES)
+    first = position(stamp, bool(end), unique)
     if (reply := (yield from _offer(session, key, first, items, is_final=False))).name:
         reply = yield from _offer(session, key, reply.name, items, is_final=True)
-    if reply.is_estimate:  # The other commands on the list need not wait with this one.
+    if reply.is_estimate and session.may_block:
+        counting: Steps[Any] = call_home(session, key, list_await_length, [])
         with suppress(CommandError):
-            length = yield from without_latches(
-                session, call_home(session, key, list_await_length, [])
-            )
-            return max(reply.length, int(length))
+            return max(reply.length, int((yield from without_latches(session, counting))))
     return reply.length
 
 
@@ -114,8 +111,7 @@ def list_offer(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Re
     """
     first, is_final, *items = arguments
     with memory_of(session, key) as memory:
-        is_borrowed = memory.changes is not None  # The rest of a run may depend on the length.
-        home = HomeList(session, key, memory, writes=True, is_push=True, needs_count=is_borrowed)
+        home = HomeList(session, key, memory, writes=True, is_push=True)
         yield from home.open()
         stamp, is_estimate = abs(offset_of(first)), not memory.is_counted
         if first in memory.in_flight:

@@ -203,13 +203,13 @@ async def test_a_queue_serves_before_its_backlog_is_counted(site, stall_count, a
         assert isinstance(await push(site, talk, f"{add} k new")(), int)
     move = f"LMOVE k m {'LEFT' if take == 'LPOP' else 'RIGHT'} LEFT"
     replies = await redis.pipeline(
-        f"{take} k", f"B{take} k 1", move, "EXISTS k", "MULTI", f"{take} k", "EXEC"
+        f"{take} k", f"B{take} k 1", move, "EXISTS k", "MULTI", f"{take} k", f"{add} k x", "EXEC"
     )
-    assert replies[:4] + replies[-1] == [b"10", [b"k", b"11"], b"12", 1, b"13"]
+    assert replies[:4] + replies[-1][:1] == [b"10", [b"k", b"11"], b"12", 1, b"13"]
     scanned = [x.limit for x in requests if type(x) is ScanRequest and x.collection == b"k"]
     assert sum(scanned) < BACKLOG
     let_count_end()
-    assert await redis("LLEN", "k") == BACKLOG - 13
+    assert await redis("LLEN", "k") == BACKLOG - 12
 
 
 @pytest.mark.parametrize("pushed_since", [0, 200])
