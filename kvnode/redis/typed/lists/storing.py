@@ -106,7 +106,7 @@ def _store_all(
                 records = {x: y for x, y in zip(values, found or (), strict=False) if y.timestamp}
                 known = [name for name in values if name in records or name in changed]
                 push.length -= len(known)
-                yield from _store_some(home, stamp, values, records, known, origin)
+                stamp = yield from _store_some(home, stamp, values, records, known, origin)
             except CommandError as error:
                 if not start:
                     raise
@@ -119,12 +119,15 @@ def _store_all(
 def _store_some(
     home: HomeList, stamp: int, values: dict[bytes, bytes], records: Mapping[bytes, GetResult],
     known: Sequence[bytes], origin: Origin,
-) -> Steps[None]:  # fmt: skip
-    """Store one commit's items. Only a pass can find out whether the `known` ones are counted."""
+) -> Steps[int]:  # fmt: skip
+    """Store one commit's items, and return the timestamp for those of the next.
+
+    Only a pass can find out whether the `known` names are counted.
+    """
     key, memory, session = home.key, home.memory, home.session
     if origin is Origin.REQUEUE:
         if stamp <= key.watermark:
-            return
+            return stamp
     elif not may_keep_stamp(key, stamp):
         stamp = key.stamp
     # An item that is still there is written again, because only one replica may have it.
@@ -135,7 +138,7 @@ def _store_some(
         or (records[name].value == value and records[name].timestamp > key.watermark)
     }
     if not values:
-        return
+        return stamp
     new = values.keys() - known
 
     def write() -> Steps[None]:
@@ -168,3 +171,4 @@ def _store_some(
                 memory.end_as_unknown(name)
     home.after_change()
     announce(session, key.key)
+    return stamp
