@@ -158,6 +158,8 @@ SLICE_KEYS, SLICE_BUSY, SLICE_STEP = 2_048, 256, 512
 """Limits on the records that an owner examines for a client's scan: per request, per request while
 it also serves other clients, and per turn (which then takes a millisecond or two).
 """
+SLICE_OMITTED = 8_192
+"""A slice of a collection passes this many removed entries in addition to those limits."""
 SLICE_TREE_CHECK = 256
 """From this many examined records on, the other owners confirm a slice of a keyspace from their
 hash trees (kvnode.core.requests.scan.tree_check). A smaller slice is read about as fast.

@@ -1394,6 +1394,7 @@ class AskSlice(_message.Message):
     HIDES_MEMBERS_FIELD_NUMBER: _builtins.int
     XOR_FIELD_NUMBER: _builtins.int
     RELAYS_HINTS_FIELD_NUMBER: _builtins.int
+    WATERMARK_FIELD_NUMBER: _builtins.int
     head: _builtins.bytes
     """The prefix of the storage keys, after the token."""
     plain: _builtins.bool
@@ -1419,6 +1420,8 @@ class AskSlice(_message.Message):
     """
     relays_hints: _builtins.bool
     """Pass the range's hints on to its replicas instead."""
+    watermark: _builtins.int
+    """Omit tombstones, and the records with no timestamp above this one. A node of 0.8.0 lists them."""
     def __init__(
         self,
         *,
@@ -1434,12 +1437,15 @@ class AskSlice(_message.Message):
         hides_members: _builtins.bool = ...,
         xor: _builtins.int = ...,
         relays_hints: _builtins.bool = ...,
+        watermark: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_watermark", b"_watermark", "watermark", b"watermark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alone", b"alone", "brief", b"brief", "entries_only", b"entries_only", "head", b"head", "hides_members", b"hides_members", "limit", b"limit", "plain", b"plain", "records", b"records", "relays_hints", b"relays_hints", "reverse", b"reverse", "room", b"room", "xor", b"xor"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_watermark", b"_watermark", "alone", b"alone", "brief", b"brief", "entries_only", b"entries_only", "head", b"head", "hides_members", b"hides_members", "limit", b"limit", "plain", b"plain", "records", b"records", "relays_hints", b"relays_hints", "reverse", b"reverse", "room", b"room", "watermark", b"watermark", "xor", b"xor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__watermark: _TypeAlias = _typing.Literal["watermark"]  # noqa: Y015
+    _WhichOneofArgType__watermark: _TypeAlias = _typing.Literal["_watermark", b"_watermark"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__watermark) -> _WhichOneofReturnType__watermark | None: ...
 
 Global___AskSlice: _TypeAlias = AskSlice  # noqa: Y015
 

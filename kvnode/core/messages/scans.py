@@ -58,6 +58,8 @@ class KeyRange(NamedTuple):
     """Whether to skip the entries that hold the members of typed keys. A range within one
     collection then includes all of that collection's members, unless a cursor has narrowed it.
     """
+    watermark: int | None = None
+    """If set, replicas omit tombstones, and the records with no timestamp above this one."""
 
     def after(self, place: bytes) -> KeyRange:
         """Return the part of the range that remains once a scan has reached `place`."""
@@ -117,7 +119,7 @@ class SliceResponse(NamedTuple):
     the end of the requested range.
     """
     examined: int = 0
-    """The number of records examined, including those of other keyspaces."""
+    """The number of records examined, including those of other keyspaces, but no omitted ones."""
     digest: int = 0
     """If the request set `is_digest_only`, one hash over all the records, which is sent instead of
     the per-key fields (kvnode.core.requests.scan.merging). It is the request's `xor` if the hash

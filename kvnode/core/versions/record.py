@@ -363,6 +363,16 @@ def expiry_in(metadata: bytes) -> int:
     return UNDECIDED if tag else DELETED if flags & TOMBSTONE else expires_ms or FOREVER
 
 
+def is_removed(data: bytes, watermark: int) -> bool:
+    """Return whether a record is a plain tombstone, or has no version above a watermark."""
+    at = metadata_end(data) - _META_BYTES
+    stamp, _, flags, tag = _STATE.unpack_from(data, at)
+    if data[1] == 1:
+        return bool(stamp <= watermark or (flags & TOMBSTONE and not tag))
+    places = range(at, at - data[1] * _META_BYTES, -_META_BYTES)
+    return all(_STATE.unpack_from(data, each)[0] <= watermark for each in places)
+
+
 def timestamp_of(data: bytes) -> int:
     """Return the timestamp of a record that has one version."""
     timestamp: int = META.unpack_from(data, metadata_end(data) - META.size)[2]

@@ -177,6 +177,8 @@ class TypedKey:
         self._own_writes: dict[bytes, OwnWrite] = {}
         self.as_shown: Callable[[bytes], bytes] = bytes
         """Converts a member's value to the form whose digest a client can compute."""
+        self.watermark = 0
+        """A member counts if its timestamp is above this. It is 0 until the key is opened."""
         self._renewed_at = 0
         """The value that `stamp` had when the request's TTL was last written."""
         self._generation = generation_of(session)
@@ -212,7 +214,6 @@ class TypedKey:
         """The read of the key itself. It is also set if the key has another type."""
         self.header = header = header_in(own)
         self.watermark = header.watermark(self.now_ms)
-        """A member counts if its timestamp is above this."""
         found = header.type_at(self.now_ms)
         is_string = own.value is not None and type_in(own.value) is None
         if is_string or found not in (None, self.key_type):
@@ -554,7 +555,7 @@ class TypedKey:
 
     def scan(self, span: Span, limit: int) -> ScanRequest:
         """Return the request for the first page of a span. `page_in` interprets its result."""
-        return member_scan(self.session, self.key, span.prefix)._replace(
+        return member_scan(self.session, self.key, span.prefix, self.watermark)._replace(
             start=span.start and MEMBER_MARK + span.start,
             end=span.end and MEMBER_MARK + span.end,
             is_reverse=span.is_reverse,

@@ -172,7 +172,7 @@ def _corrected(session: Session, key: bytes, header: Header, cutoff_ms: int) -> 
 
 def _find_member(session: Session, key: bytes, watermark: int) -> Steps[tuple[KeyType, int] | None]:
     """Return the type and the timestamp of some member that counts on any replica."""
-    request = member_scan(session, key)._replace(
+    request = member_scan(session, key, watermark=watermark)._replace(
         r=_replicas(session, key), consistency=Consistency.GLOBAL, limit=REQUESTS_PER_STEP
     )
     while True:

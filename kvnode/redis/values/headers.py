@@ -19,6 +19,7 @@ from kvnode.core.writes.join import Join
 from kvnode.redis.procedures.steps import Steps, as_node, execute, read_all, together
 from kvnode.redis.state.session import Session
 from kvnode.redis.values.access import for_writer
+from kvnode.redis.values.buffer import is_upgraded
 from kvnode.runtime.clients.requests import Read, ScanRequest, Write
 
 PROBES_AT_ONCE = 16
@@ -53,11 +54,18 @@ def header_write(session: Session, key: bytes, header: Header) -> Write:
     return Write(session.keyspace, key, Join.of(COUNTER, CounterState(header=header)))
 
 
-def member_scan(session: Session, key: bytes, prefix: bytes = b"") -> ScanRequest:
-    """Return the request for the first page of the members whose names begin with `prefix`."""
+def member_scan(
+    session: Session, key: bytes, prefix: bytes = b"", watermark: int = 0
+) -> ScanRequest:
+    """Return the request for the first page of the members whose names begin with `prefix`.
+
+    The replicas omit the members under `watermark`, but the page can still have some. It is not
+    sent while a node runs 0.8.0, because each member that only that node lists would cost a read.
+    """
     return ScanRequest(
-        session.keyspace, ScanDetail.ITEMS, key, MemberKey(MEMBER_MARK + prefix), is_bare=True
-    )
+        session.keyspace, ScanDetail.ITEMS, key, MemberKey(MEMBER_MARK + prefix), is_bare=True,
+        watermark=watermark if watermark and is_upgraded(session.host) else 0,
+    )  # fmt: skip
 
 
 def has_members(session: Session, key: bytes, key_type: KeyType, watermark: int) -> Steps[bool]:
@@ -75,7 +83,7 @@ def scan_for_member(
     counts: Callable[[bytes], bool] = lambda _: True,
 ) -> Steps[bool]:
     """Return whether a key stores a member above the watermark whose value `counts` accepts."""
-    request = member_scan(session, key, key_type.letter)._replace(limit=1)
+    request = member_scan(session, key, key_type.letter, watermark)._replace(limit=1)
     while True:
         page = yield from execute(request)
         if any(row.timestamp > watermark and counts(row.value) for row in page.rows):

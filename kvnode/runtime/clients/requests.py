@@ -182,6 +182,8 @@ class ScanRequest(NamedTuple):
     """As in `Read`. It needs a collection."""
     with_typed_keys: bool = False
     """As in `ClientList`."""
+    watermark: int = 0
+    """A scan of a collection may omit the entries with no higher timestamp."""
 
 
 class ScanResult(NamedTuple):

@@ -119,15 +119,17 @@ def _within(span: KeyRange, place: bytes) -> bytes:
 
 def _span(keyspace: Keyspace, request: ScanRequest) -> KeyRange:
     if request.collection:
-        return entries_of(
+        is_raw = request.what is ScanDetail.RECORDS
+        span = entries_of(
             keyspace,
             request.collection,
             prefix=request.prefix,
             start=request.start,
             end=request.end,
             is_reverse=request.is_reverse,
-            with_members=request.what is ScanDetail.RECORDS,
+            with_members=is_raw,
         )
+        return span if is_raw else span._replace(watermark=request.watermark)
     if request.start or request.end or request.is_reverse:
         raise InvalidOperation(
             "start, end and reverse require a collection, because plain keys are not ordered"

@@ -27,6 +27,8 @@ def encode_slice_request(row: peer_pb2.AskKeys, request: SliceRequest) -> None:
     row.slice.brief, row.slice.entries_only = request.is_digest_only, span.is_entries_only
     row.slice.hides_members, row.slice.xor = span.hides_members, request.xor
     row.slice.relays_hints = request.relays_hints
+    if span.watermark is not None:
+        row.slice.watermark = span.watermark
 
 
 def decode_slice_request(row: peer_pb2.AskKeys) -> SliceRequest:
@@ -40,6 +42,7 @@ def decode_slice_request(row: peer_pb2.AskKeys) -> SliceRequest:
         is_reverse=fields.reverse,
         is_entries_only=fields.entries_only,
         hides_members=fields.hides_members,
+        watermark=fields.watermark if fields.HasField("watermark") else None,
     )
     return SliceRequest(
         row.id,

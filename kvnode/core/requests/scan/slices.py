@@ -5,7 +5,10 @@ is sent once its records are durable. For each key, the response gives the recor
 time at which the value expires. If another replica has already returned the range, the response
 gives only a digest, which often needs no read (kvnode.core.requests.scan.tree_check).
 
-A response includes every matching key before its position (`place`), and always advances by at
+A slice of a collection omits the removed entries. That is safe if the replicas differ, because the
+coordinator reads every key that only some of them have listed.
+
+A response includes every other matching key before its position (`place`), and always advances by at
 least one key. A replica that is still catching up responds with the status UNPROVEN. The number of
 concurrent requests is bounded.
 """
@@ -22,6 +25,7 @@ from kvnode.core.base.batch import Family
 from kvnode.core.constants import (
     SLICE_BYTES,
     SLICE_KEYS,
+    SLICE_OMITTED,
     SLICE_STEP,
     SLICE_TREE_CHECK,
     SLICES_MAX,
@@ -50,7 +54,7 @@ from kvnode.core.tasks.runner import Runner, TaskGroup
 from kvnode.core.tasks.steps import Sleep, Steps
 from kvnode.core.typed_keys import MEMBER_MARK
 from kvnode.core.versions.layout import metadata_end
-from kvnode.core.versions.record import UNDECIDED, DamagedRecord, expiry_in, verify
+from kvnode.core.versions.record import UNDECIDED, DamagedRecord, expiry_in, is_removed, verify
 
 _TOKEN_BYTES = 8
 _FREE_SKIPS = 4
@@ -131,21 +135,25 @@ class SliceReader:
         # The store's keyspace index can only skip whole tokens (key hashes). All entries of a
         # collection share one token, so the index cannot help there.
         keyspace = b"" if _is_one_token(request.span) else keyspace_of_head(request.span.head)
-        result, skips = None, _FREE_SKIPS
+        result, skips, omitted = None, _FREE_SKIPS, 0
         while True:
-            span = request.span
+            span, listed = request.span, len(result.keys) if result else 0
+            # A replica that only confirms a range must be able to pass as much as the first one.
+            most = min(SLICE_STEP, SLICE_KEYS - listed, SLICE_OMITTED - omitted)
             pairs, is_last = self._runner.store.scan(
-                Family.RECORDS, span.start, span.end or None, min(request.limit, SLICE_STEP),
+                Family.RECORDS, span.start, span.end or None, min(request.limit + omitted, most),
                 is_reverse=span.is_reverse, keyspace=keyspace,
             )  # fmt: skip
             step = slice_of(request, pairs, self._status(request), is_whole=is_last)
+            omitted += len(pairs) - step.examined
             if keyspace and (gone := just_deleted_tokens(step, pairs, self._runner.tick.wall_ms)):
                 step = step._replace(changing=gone)
             if keyspace and skips and (unwanted := _unwanted_at_end(pairs, span)):
                 step, skips = step._replace(examined=step.examined - unwanted), skips - 1
             result = step if result is None else _joined(result, step)
             place, limit = step.place, request.limit - step.examined
-            if not (place and limit > 0 and place == _position_after(pairs[-1][0], span)):
+            has_room = limit > 0 and omitted < SLICE_OMITTED
+            if not (place and has_room and place == _position_after(pairs[-1][0], span)):
                 return result
             max_bytes = request.max_bytes - sum(map(len, step.records))
             request = request._replace(span=span.after(place), limit=limit, max_bytes=max_bytes)
@@ -200,7 +208,7 @@ def slice_of(
         pairs = [pair for pair in pairs if is_entry(pair[0])]
     if span.hides_members:
         pairs = [pair for pair in pairs if MEMBER_MARK not in pair[0] or not is_member(pair[0])]
-    rows, states, expiries = _sliced(pairs, span, verifies=request.is_only_replica)
+    rows, states, expiries, omitted = _sliced(pairs, span, verifies=request.is_only_replica)
     keys, records = zip(*rows, strict=True) if rows else ((), ())
     cut = every  # These are the pairs before `place`, unless the scan runs in reverse.
     if not request.with_records:
@@ -215,15 +223,15 @@ def slice_of(
     if not (request.is_digest_only or request.is_only_replica or _is_one_token(span)):
         xor = xor_of(states) if len(states) == len(cut) else xor_of_records(cut)
     return SliceResponse(
-        request.id, status, keys, states, expiries, records, place, len(every), xor=xor
+        request.id, status, keys, states, expiries, records, place, len(every) - omitted, xor=xor
     )
 
 
-_Sliced = tuple[Sequence[tuple[StorageKey, bytes]], tuple[int, ...], tuple[int, ...]]
+_Sliced = tuple[Sequence[tuple[StorageKey, bytes]], tuple[int, ...], tuple[int, ...], int]
 
 
 def _sliced(pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, verifies: bool) -> _Sliced:
-    """Return the matching keys with their records, their record hashes and their expiry times.
+    """Return the matching pairs, their hashes, their expiry times, and the number omitted.
 
     The records' checksums are verified if `verifies` is set. For a damaged record, the expiry is
     UNDECIDED, which makes the coordinator use a quorum read.
@@ -233,18 +241,21 @@ def _sliced(pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, verifies: b
         rows = [pair for pair in rows if has_head(pair[0], head)]
     if span.is_plain:
         rows = [pair for pair in rows if is_plain(pair[0])]
-    states, expiries = [], []
+    listed, states, expiries, watermark = [], [], [], span.watermark
     for key, data in rows:
         try:
             if verifies:
                 verify(key, data)
+            if watermark is not None and is_removed(data, watermark):
+                continue
             metadata = data[: metadata_end(data)]
             state, expiry = metadata_fingerprint(key, metadata), expiry_in(metadata)
         except (DamagedRecord, IndexError, struct.error):
             state, expiry = fingerprint_of_any(key, b""), UNDECIDED
+        listed.append((key, data))
         states.append(state)
         expiries.append(expiry)
-    return rows, tuple(states), tuple(expiries)
+    return listed, tuple(states), tuple(expiries), len(rows) - len(listed)
 
 
 def _share_head(first: bytes, last: bytes, head: bytes) -> bool:

@@ -174,7 +174,7 @@ class IndexCheck:
 
     def _each_page(self, prefix: bytes, use: Callable[[list[Member]], Steps[None]]) -> Steps[None]:
         host = self._session.host
-        request = member_scan(self._session, self._key, prefix)._replace(
+        request = member_scan(self._session, self._key, prefix, self._watermark)._replace(
             r=self._r, consistency=Consistency.GLOBAL, limit=PAGE_KEYS
         )
         while True:
