@@ -2228,6 +2228,7 @@ class CommandsRequest(_message.Message):
     ATTEMPT_FIELD_NUMBER: _builtins.int
     CONFIRMED_FIELD_NUMBER: _builtins.int
     RETURNED_FIELD_NUMBER: _builtins.int
+    MAY_DIVIDE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """Returned in the response. The running requests of a stream need different ids."""
     keyspace: _builtins.str
@@ -2263,6 +2264,10 @@ class CommandsRequest(_message.Message):
     """
     after: _builtins.int
     """The request's writes get later timestamps than this one."""
+    may_divide: _builtins.bool
+    """For a request with only LTRIM or ZREMRANGEBYSCORE. The command may stop after some removals, so that other commands
+    can use the key meanwhile, and return the `rest`.
+    """
     @_builtins.property
     def commands(self) -> _containers.RepeatedCompositeFieldContainer[Global___Command]:
         """At most 1,024."""
@@ -2298,10 +2303,11 @@ class CommandsRequest(_message.Message):
         attempt: Global___Attempt | None = ...,
         confirmed: Global___PopClaims | None = ...,
         returned: Global___PopClaims | None = ...,
+        may_divide: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "confirmed", b"confirmed", "returned", b"returned"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attempt", b"attempt", "cancel", b"cancel", "cluster_id", b"cluster_id", "commands", b"commands", "confirmed", b"confirmed", "consistency", b"consistency", "epoch", b"epoch", "expires_ms", b"expires_ms", "id", b"id", "keep_ttl", b"keep_ttl", "keyspace", b"keyspace", "r", b"r", "region", b"region", "returned", b"returned", "timeout_ms", b"timeout_ms", "ttl_ms", b"ttl_ms", "until", b"until"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attempt", b"attempt", "cancel", b"cancel", "cluster_id", b"cluster_id", "commands", b"commands", "confirmed", b"confirmed", "consistency", b"consistency", "epoch", b"epoch", "expires_ms", b"expires_ms", "id", b"id", "keep_ttl", b"keep_ttl", "keyspace", b"keyspace", "may_divide", b"may_divide", "r", b"r", "region", b"region", "returned", b"returned", "timeout_ms", b"timeout_ms", "ttl_ms", b"ttl_ms", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2444,6 +2450,7 @@ class CommandsResponse(_message.Message):
     KEEPS_TTLS_FIELD_NUMBER: _builtins.int
     EXPIRES_MS_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
+    REST_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     closing: _builtins.bool
     """This message is not a response. The node answers the running requests, refuses new ones, and then ends the stream."""
@@ -2478,6 +2485,10 @@ class CommandsResponse(_message.Message):
     def claims(self) -> Global___PopClaims:
         """After a list's pop or move with a call id. Send these back as `confirmed`, to any node, or else `pop_in_doubt` applies to the items."""
 
+    @_builtins.property
+    def rest(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """With `may_divide`, if the command has stopped early: the arguments after the key with which to send it again."""
+
     def __init__(
         self,
         *,
@@ -2494,10 +2505,11 @@ class CommandsResponse(_message.Message):
         keeps_ttls: _builtins.bool = ...,
         expires_ms: _builtins.int = ...,
         position: _builtins.int = ...,
+        rest: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_replaced_value", b"_replaced_value", "claims", b"claims", "failure", b"failure", "replaced_value", b"replaced_value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_replaced_value", b"_replaced_value", "claims", b"claims", "closing", b"closing", "expires_ms", b"expires_ms", "failure", b"failure", "hlc", b"hlc", "id", b"id", "keeps_ttls", b"keeps_ttls", "position", b"position", "recognises_takes", b"recognises_takes", "replaced_digest", b"replaced_digest", "replaced_value", b"replaced_value", "replies", b"replies", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_replaced_value", b"_replaced_value", "claims", b"claims", "closing", b"closing", "expires_ms", b"expires_ms", "failure", b"failure", "hlc", b"hlc", "id", b"id", "keeps_ttls", b"keeps_ttls", "position", b"position", "recognises_takes", b"recognises_takes", "replaced_digest", b"replaced_digest", "replaced_value", b"replaced_value", "replies", b"replies", "rest", b"rest", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__replaced_value: _TypeAlias = _typing.Literal["replaced_value"]  # noqa: Y015
     _WhichOneofArgType__replaced_value: _TypeAlias = _typing.Literal["_replaced_value", b"_replaced_value"]  # noqa: Y015

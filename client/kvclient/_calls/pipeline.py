@@ -104,7 +104,8 @@ class Pipeline:
         """These three are as in `Attempt`."""
         self.replaced_digest = 0
         self.replaced_value: bytes | None = None
-        """These two are as in `CommandsResponse`, after the pipeline has succeeded."""
+        self.rest: Sequence[bytes] = ()
+        """These three are as in `CommandsResponse`, after the pipeline has succeeded."""
         self._attempts = 0
         """The number of attempts that may have been applied."""
         self._may_have_applied = [False] * len(commands)
@@ -154,6 +155,12 @@ class Pipeline:
         """
         self._failed_at = pop._answered_at
         self.request.expires_ms, self.request.keep_ttl = pop._expires_ms, bool(pop._expires_ms)
+
+    def continue_with_rest(self) -> None:
+        """Make `run` send the rest of a removal, as an attempt after one that was applied."""
+        self.request.commands[0].arguments[2:] = self.rest
+        self._replies, self._tried, self._is_answered = None, {}, False
+        self._attempts, self._may_have_applied, self._began_ms = 1, [True], 0
 
     def _is_repeatable(self, place: int) -> bool:
         return self._is_idempotent[place] or bool(self.call_id)
@@ -310,7 +317,7 @@ class Pipeline:
                 return [None for _ in self.is_read]
             cluster.commands.confirm(request.keyspace, response.claims, stream)
             self.call_id = b""  # A retry would pop another item.
-        self.replaced_digest = response.replaced_digest
+        self.replaced_digest, self.rest = response.replaced_digest, response.rest
         self._answered_at, self._expires_ms = response.hlc, response.expires_ms
         self.replaced_value = (
             response.replaced_value if response.HasField("replaced_value") else None

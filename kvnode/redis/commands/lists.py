@@ -210,7 +210,8 @@ def lrem(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 @_merging("LTRIM", 4)
 def ltrim(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove the items of a list that lie outside a range of indexes."""
-    yield from _call(session, arguments[1], removals.list_trim, *_integers(arguments[2:]))
+    indexes = _integers(arguments[2:])
+    yield from removals.trim(session, _used(session, arguments[1]), indexes)
     return OK
 
 

@@ -200,6 +200,8 @@ class RunningRequest(NoConnection):
             return
         while len(replies) < len(commands):
             fill(replies.add(), self._not_run())
+        if session.terms.rest is not None:
+            self.response.rest.extend(session.terms.rest.arguments)
         if (attempt := session.terms.attempt) is not None:
             self.response.replaced_digest = attempt.replaced or 0
             self.response.expires_ms = attempt.expires_ms

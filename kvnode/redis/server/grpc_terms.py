@@ -10,6 +10,7 @@ from kvnode.redis.state.terms import (
     Attempt,
     HeldClaims,
     Placement,
+    Rest,
     Terms,
     Total,
 )
@@ -17,6 +18,8 @@ from kvnode.redis.typed.lists.claims import POP_ITEMS_MAX
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2
 from kvproto.policy.command_retries import ATTEMPTS_MAX, CALL_ID_BYTES, PUSHES, takes_call_id
+
+_DIVISIBLE = b"LTRIM", b"ZREMRANGEBYSCORE"
 
 
 def terms_of(
@@ -26,7 +29,10 @@ def terms_of(
     if message.ttl_ms and message.expires_ms:
         raise InvalidOperation("a request can have ttl_ms or expires_ms, but not both")
     attempt = _attempt_of(message, commands, allowance) if message.HasField("attempt") else None
-    terms = Terms(attempt, message.r, message.ttl_ms, message.expires_ms, message.keep_ttl)
+    if message.may_divide and (len(commands) != 1 or commands[0][0].upper() not in _DIVISIBLE):
+        raise InvalidOperation("may_divide needs a request with only LTRIM or ZREMRANGEBYSCORE")
+    rest = Rest() if message.may_divide else None
+    terms = Terms(attempt, message.r, message.ttl_ms, message.expires_ms, message.keep_ttl, rest)
     return terms if any(terms) else NO_TERMS
 
 

@@ -5,11 +5,14 @@ Redis connections have no such terms. kvnode.redis.values.attempts applies them.
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from kvproto.formats.amounts import Amount
+
+REMOVALS_PER_REQUEST = 2_048
+"""The most members that one request of the Python client's `trim` or `discard_between` removes."""
 
 
 @dataclass(slots=True)
@@ -91,6 +94,14 @@ class Attempt:
         return 0 < self.failed_at < timestamp
 
 
+@dataclass(slots=True)
+class Rest:
+    """What a removal leaves to its client's next request, so that it does not block its key."""
+
+    arguments: Sequence[bytes] = ()
+    """The command's arguments after the key, or none if it has finished."""
+
+
 class Terms(NamedTuple):
     """The terms of one request."""
 
@@ -102,6 +113,8 @@ class Terms(NamedTuple):
     """One of these two is the TTL that a write gives its typed key. `expiry.NEVER` removes it."""
     keep_ttl: bool = False
     """Whether that TTL applies only to a key that has no expiry."""
+    rest: Rest | None = None
+    """Set if a removal may stop after `REMOVALS_PER_REQUEST` members."""
     companions: tuple[Attempt, ...] = ()
     """The further attempts whose commands the request is running in a shared call."""
 

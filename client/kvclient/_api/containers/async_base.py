@@ -257,6 +257,23 @@ class AsyncContainer(HandleAdvice, Generic[K, V]):
             is_exact=True,
         )
 
+    async def _remove_range(
+        self, pipeline: Pipeline, convert: Callable[[int], T], removed: int, timeout: float | None
+    ) -> T:
+        """Run a removal in as many parts as the node chooses, and convert the sum of their counts."""
+        pipeline.request.may_divide = True
+        while True:
+            try:
+                reply = await self._complete(pipeline, only_reply, timeout)
+            except Uncertain as error:
+                if error.resolver is not None:
+                    error.resolver = partial(self._remove_range, pipeline, convert, removed)
+                raise
+            removed += reply if isinstance(reply, int) else 0
+            if not pipeline.rest:
+                return convert(removed)
+            pipeline.continue_with_rest()
+
     async def _pop(
         self,
         pipeline: Pipeline,

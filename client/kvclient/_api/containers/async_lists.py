@@ -295,18 +295,20 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
     ) -> None:
         """Keep only a slice of the list. `trim(-100)` keeps the last 100 items.
 
-        A call that removes over 1,023 items is not atomic.
+        A call that removes over 1,023 items is not atomic, and other calls can use the list after
+        each group of 2,048 items.
 
         Args:
             start: The first position to keep, as in a slice.
             stop: The position after the last, as in a slice. 0 and -1 are refused after a start.
-            timeout: Seconds for the whole call, including retries.
+            timeout: Seconds for each group, including retries.
 
         Raises:
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        await self._write("LTRIM", *inclusive(start, stop), convert=nothing, timeout=timeout)
+        pipeline = self._pipeline(("LTRIM", *inclusive(start, stop)))
+        await self._remove_range(pipeline, nothing, 0, timeout)
 
     async def remove(self, item: V, *, timeout: float | None = None) -> bool:
         """Remove the first occurrence of an item.

@@ -292,27 +292,24 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
     ) -> int:
         """Remove the members whose scores lie in a range.
 
+        Other calls can use the key after each group of 2,048 members.
+
         Args:
             low: The lowest score, inclusive.
             high: The highest score, inclusive.
             ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
-            timeout: Seconds for the whole call, including retries.
+            timeout: Seconds for each group, including retries.
 
         Returns:
-            How many members the last attempt has removed.
+            How many members were removed, without those of attempts that were repeated.
 
         Raises:
             Uncertain: The write may have been applied, or only in part if it has over 511 members.
             KVError: Any other failure. Nothing was written.
         """
-        return self._write(
-            "ZREMRANGEBYSCORE",
-            *_bounds(low, high),
-            convert=int,
-            expiry=(ttl, keep_ttl),
-            timeout=timeout,
-        )
+        pipeline = self._pipeline(("ZREMRANGEBYSCORE", *_bounds(low, high)), expiry=(ttl, keep_ttl))
+        return self._remove_range(pipeline, int, 0, timeout)
 
     @overload  # type: ignore[override,unused-ignore]
     def pop(self, member: Key, *, timeout: float | None = None) -> float: ...

@@ -188,6 +188,7 @@ async def _apply_first_step(
     name = request.commands[pipeline.is_read.index(False)].arguments[0]
     del request.commands[:]
     request.commands.add(arguments=step)
+    request.may_divide = False
     part = Pipeline(request, repeat_writes=True)
     if part.call_id and pipeline.call_id and step[0] == name.upper():
         part.call_id = pipeline.call_id

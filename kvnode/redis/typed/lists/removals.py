@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import math
+from typing import Any
 
 from kvnode.core.messages.events import Failure, Outcome
 from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps, error_of
 from kvnode.redis.protocol.replies import CommandError, Reply
 from kvnode.redis.state import list_entries
 from kvnode.redis.state.key_queues import await_turn
+from kvnode.redis.state.session import Session
+from kvnode.redis.state.terms import REMOVALS_PER_REQUEST
 from kvnode.redis.typed.keys import Member
 from kvnode.redis.typed.lists import claims
 from kvnode.redis.typed.lists.home import ITEMS_PER_COMMIT, HomeList, Walk
+from kvnode.redis.typed.lists.loans import call_list
 from kvnode.redis.typed.lists.passes import PAGE_ITEMS
 from kvnode.redis.typed.lists.procedures import FIRST_SEARCH_ITEMS, divide, on_list
-from kvnode.redis.values.buffer import in_one_commit
+from kvnode.redis.values.buffer import in_one_commit, is_upgraded
 from kvproto.formats.conditional import Verdict
 
 
@@ -61,9 +65,27 @@ def _delete_if_unchanged(home: HomeList, walk: Walk, items: list[Member]) -> Ste
     return removed
 
 
+def trim(session: Session, key: bytes, indexes: list[bytes]) -> Steps[None]:
+    """Run LTRIM, or its first part if the client can send the rest.
+
+    Raises:
+        CommandError: The key has another type, or a request failed.
+    """
+    if (rest := session.terms.rest) is None or not is_upgraded(session.host):
+        yield from call_list(session, key, list_trim, indexes)
+    else:
+        most = b"%d" % REMOVALS_PER_REQUEST
+        reply: Any = yield from call_list(session, key, list_trim, [*indexes, most])
+        rest.arguments = reply or ()
+
+
 @on_list(writes=True)
 def list_trim(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
-    """Remove the items outside a range of indexes, in as few commits as they fit into."""
+    """Remove the items outside a range of indexes, in as few commits as they fit into.
+
+    A third argument is the most items to remove. The reply has the indexes for the rest, if any.
+    """
+    start, stop, *limit = map(int, arguments)
     removed = 0
     found: dict[bytes, Walk] = {}
 
@@ -80,9 +102,11 @@ def list_trim(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     try:
         with home.turn() as turn:
             yield from await_turn(turn)
-            parts = divide(home.memory.length, *map(int, arguments))
+            parts = divide(home.memory.length, start, stop)
+            left = min([parts.left, *limit])
+            right = min([parts.left + parts.right, *limit]) - left
             with home.walk(False) as from_left, home.walk(True) as from_right:
-                for walk, count in ((from_left, parts.left), (from_right, parts.right)):
+                for walk, count in ((from_left, left), (from_right, right)):
                     end = removed + len(found) + count
                     while (wanted := min(end - removed - len(found), REQUESTS_PER_STEP)) and (
                         page := (yield from walk.next(wanted))
@@ -96,7 +120,10 @@ def list_trim(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
         raise _partial(error, removed) from None
     if removed:
         yield from home.after_removal()
-    return None
+    if removed < left + right or (left, right) == (parts.left, parts.right):
+        return None
+    indexes = (start, stop) if parts.inside else (parts.left, -1)
+    return [b"%d" % (each + right if each < 0 else each - left) for each in indexes]
 
 
 @on_list(writes=True, needs_count=False)

@@ -144,10 +144,10 @@ def remove_selected(reader: IndexReader, selection: Selection) -> Steps[int]:
     """
     session, name, interval = reader.key.session, reader.key.key, selection.interval
 
-    removed, attempt = 0, session.terms.attempt
+    removed, limit, attempt = 0, 0, session.terms.attempt
 
     def remove_some(reader: IndexReader, rest: Selection) -> Steps[list[Scored]]:
-        nonlocal removed
+        nonlocal removed, limit
         limit = MEMBERS_PER_STEP if rest.limit is None else min(rest.limit, MEMBERS_PER_STEP)
         found = yield from reader.select(Selection(rest.interval, rest.offset, limit))
         entries = {member_name(each.member): each.entry for each in found}
@@ -167,12 +167,12 @@ def remove_selected(reader: IndexReader, selection: Selection) -> Steps[int]:
             yield from reader.key.after_removal()
         return 0
     last = found[-1]
-    while len(found) == MEMBERS_PER_STEP and removed != selection.limit:
+    while len(found) == limit and removed != selection.limit:
         with after_write(session, "only some of the removals are confirmed"):
             reader = IndexReader(session, name, writes=True)
             yield from reader.open()
-            limit = selection.limit and selection.limit - removed
-            found = yield from remove_some(reader, Selection(interval.after(last), 0, limit))
+            left = selection.limit and selection.limit - removed
+            found = yield from remove_some(reader, Selection(interval.after(last), 0, left))
         last = found[-1] if found else last
     yield from after_removal(reader.key, removed, last.entry, is_from_top=interval.is_reverse)
     return removed
