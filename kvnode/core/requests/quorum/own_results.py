@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kvnode.core.constants import SLICE_STEP
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages.events import ClientGet, Failure, GetResult
 from kvnode.core.messages.scans import ClientList, ListedKey, ListResult, ScanDetail
@@ -57,15 +58,18 @@ def own_page(
     request: ClientList, pairs: Sequence[tuple[bytes, bytes]], wall_ms: int, *, is_last: bool
 ) -> ListResult | None:
     """Return the page of a scan that has found these records, or None if it needs a quorum."""
-    rows, what = [], request.what
+    rows, what, watermark = [], request.what, request.span.watermark or 0
     for name, data in pairs:
         key = StorageKey(name)
         found = visible_value(key, data) or _resolved(key, data, wall_ms)[1]
         if found is None:
             return None
-        if not (found.is_tombstone or 0 < found.expires_ms <= wall_ms):
+        is_absent = found.is_tombstone or 0 < found.expires_ms <= wall_ms
+        if not is_absent and found.timestamp > watermark:
             row = (found.value, b"", found.timestamp, found.expires_ms) if what is _ITEMS else ()
             rows.append(ListedKey(key, *row))
+    if len(pairs) == SLICE_STEP and not rows:
+        return None  # The replicas pass a long run of removed members faster.
     place = b"" if is_last else pairs[-1][0] + (b"" if request.span.is_reverse else b"\x00")
     listed = () if what is _COUNT else tuple(rows)
     return ListResult(request.id, listed, len(rows), place, is_own_copy=True)

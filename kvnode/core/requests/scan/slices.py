@@ -8,9 +8,9 @@ gives only a digest, which often needs no read (kvnode.core.requests.scan.tree_c
 A slice of a collection omits the removed entries. That is safe if the replicas differ, because the
 coordinator reads every key that only some of them have listed.
 
-A response includes every other matching key before its position (`place`), and always advances by at
-least one key. A replica that is still catching up responds with the status UNPROVEN. The number of
-concurrent requests is bounded.
+A response includes every other matching key before its position (`place`), and always advances by
+at least one key. A replica that is still catching up responds with the status UNPROVEN. The number
+of concurrent requests is bounded.
 """
 
 from __future__ import annotations

@@ -27,6 +27,10 @@ DOWN = SPAN._replace(is_reverse=True)
 ENTRIES = SPAN._replace(is_plain=False, is_entries_only=True)
 REQUESTS: list[ExchangeRequest | SliceRequest] = [
     KeysRequest(1, Partition(2), b"a", b"b", 3),
+    *[
+        SliceRequest(1, Partition(0), SPAN._replace(watermark=each), 1, 0, False, False)
+        for each in (0, TOP)
+    ],
     SliceRequest(TOP, Partition(255), SPAN, 512, 1 << 20, with_records=True, is_only_replica=False),
     SliceRequest(
         2,
