@@ -29,6 +29,8 @@ GROUP_MEMBERS = 256
 """An iterator's members, and those of a bulk read, are sent in groups of at most this many."""
 WRITE_MEMBERS = 10_000
 """A bulk update sends at most this many members of a collection in one command."""
+REMOVED_MEMBERS = 2_048
+"""A bulk removal sends at most this many, because a command keeps other calls from its key."""
 GROUP_BYTES = 1 << 20
 """A group ends once its members have this size."""
 PAGE_MEMBERS = 256
@@ -122,6 +124,12 @@ def writes_of(
     """Do as `groups_of`, but with few commands, because a key can expire between two of them."""
     most = GROUP_MEMBERS if isinstance(members, Iterator) else WRITE_MEMBERS
     return groups_of(members, encode, most)
+
+
+def removals_of(names: Iterable[Any]) -> Iterator[list[bytes]]:
+    """Do as `groups_of` for the names of the members to remove."""
+    most = GROUP_MEMBERS if isinstance(names, Iterator) else REMOVED_MEMBERS
+    return groups_of(names, lambda name: (name_bytes(name),), most)
 
 
 def groups_of(

@@ -258,3 +258,14 @@ def test_increments_and_pops_count_once_in_each_fault(kit, name):
             left = (dict(db.hash("h")), [*db.list("l")])
             expected = ({b"n": b"1"}, [b"1", b"2"]) if name == "incr" else ({}, [b"2"])
             assert (int(result), left) == (1, expected)
+
+
+def test_a_large_trim_and_range_removal_continue_until_they_are_complete(kit):
+    with kit.client(timeout=60) as db:
+        items, scores = db.list("items"), db.sorted_set("scores")
+        items.extend([b"%d" % number for number in range(4_200)])
+        items.trim(2_100, -2_098)
+        assert list(items) == [b"2100", b"2101"]
+        scores.update({str(number): number for number in range(2_100)})
+        assert scores.discard_between(1, 2_098) == 2_098
+        assert scores.range() == [(b"0", 0), (b"2099", 2_099)]

@@ -21,6 +21,7 @@ from kvclient._calls.members import (
     groups_of,
     name_bytes,
     number_bytes,
+    removals_of,
     writes_of,
 )
 from kvclient._calls.validation import Key
@@ -248,7 +249,7 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        groups = writes_of(fields, lambda field: (name_bytes(field),))
+        groups = removals_of(fields)
         return await self._write_groups("HDEL", groups, int, (ttl, keep_ttl), timeout)
 
     @overload  # type: ignore[override,unused-ignore]

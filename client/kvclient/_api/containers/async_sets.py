@@ -13,7 +13,7 @@ from kvclient._base.sources import AsyncSource, async_collected
 from kvclient._base.ttl import TTL
 from kvclient._calls.async_one_pass import async_one_pass
 from kvclient._calls.commands import nothing, only_reply
-from kvclient._calls.members import K, index_of, joined, name_bytes, writes_of
+from kvclient._calls.members import K, index_of, joined, name_bytes, removals_of, writes_of
 from kvclient._calls.validation import Key, key_bytes
 from kvclient.errors import InvalidRequest
 
@@ -152,9 +152,8 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        return await self._write_groups(
-            "SREM", await _groups(members, *more), int, (ttl, keep_ttl), timeout
-        )
+        names = joined([await async_collected(each) for each in (members, *more)])
+        return await self._write_groups("SREM", removals_of(names), int, (ttl, keep_ttl), timeout)
 
     async def pop(self, *, timeout: float | None = None) -> K:
         """Remove a random member, which no other caller gets. This needs a majority of replicas.

@@ -21,6 +21,7 @@ from kvclient._calls.members import (
     inclusive,
     name_bytes,
     number_bytes,
+    removals_of,
     writes_of,
 )
 from kvclient._calls.score_pages import ScorePages
@@ -279,7 +280,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        groups = writes_of(members, lambda member: (name_bytes(member),))
+        groups = removals_of(members)
         return await self._write_groups("ZREM", groups, int, (ttl, keep_ttl), timeout)
 
     async def discard_between(

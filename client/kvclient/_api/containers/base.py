@@ -255,7 +255,7 @@ class Container(HandleAdvice, Generic[K, V]):
     def _remove_range(
         self, pipeline: Pipeline, convert: Callable[[int], T], removed: int, timeout: float | None
     ) -> T:
-        """Run a removal in as many parts as the node chooses, and convert the sum of their counts."""
+        """Run a removal in as many parts as the node chooses, and convert their total count."""
         pipeline.request.may_divide = True
         while True:
             try:

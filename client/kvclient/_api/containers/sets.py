@@ -13,7 +13,7 @@ from kvclient._base.advice import hide_catch_alls
 from kvclient._base.sources import Source, collected
 from kvclient._base.ttl import TTL
 from kvclient._calls.commands import nothing, only_reply
-from kvclient._calls.members import K, index_of, joined, name_bytes, writes_of
+from kvclient._calls.members import K, index_of, joined, name_bytes, removals_of, writes_of
 from kvclient._calls.one_pass import one_pass
 from kvclient._calls.validation import Key, key_bytes
 from kvclient.errors import InvalidRequest
@@ -151,7 +151,8 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        return self._write_groups("SREM", _groups(members, *more), int, (ttl, keep_ttl), timeout)
+        names = joined([collected(each) for each in (members, *more)])
+        return self._write_groups("SREM", removals_of(names), int, (ttl, keep_ttl), timeout)
 
     def pop(self, *, timeout: float | None = None) -> K:
         """Remove a random member, which no other caller gets. This needs a majority of replicas.

@@ -21,6 +21,7 @@ from kvclient._calls.members import (
     inclusive,
     name_bytes,
     number_bytes,
+    removals_of,
     writes_of,
 )
 from kvclient._calls.one_pass import one_pass
@@ -278,7 +279,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
-        groups = writes_of(members, lambda member: (name_bytes(member),))
+        groups = removals_of(members)
         return self._write_groups("ZREM", groups, int, (ttl, keep_ttl), timeout)
 
     def discard_between(

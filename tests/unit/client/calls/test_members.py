@@ -9,9 +9,11 @@ from kvclient._calls import score_pages
 from kvclient._calls.members import (
     GROUP_BYTES,
     GROUP_MEMBERS,
+    REMOVED_MEMBERS,
     WRITE_MEMBERS,
     groups_of,
     inclusive,
+    removals_of,
     writes_of,
 )
 from kvclient._calls.score_pages import ScorePages
@@ -86,3 +88,7 @@ def test_an_update_from_a_collection_is_one_command_up_to_a_limit():
     assert written([b"m"] * WRITE_MEMBERS) == [WRITE_MEMBERS]
     assert written([b"m"] * (WRITE_MEMBERS + 1)) == [WRITE_MEMBERS, 1]
     assert written(iter([b"m"] * (GROUP_MEMBERS + 1))) == [GROUP_MEMBERS, 1]
+
+
+def test_a_bulk_removal_is_divided_into_commands_that_block_their_key_only_briefly():
+    assert [*map(len, removals_of(["m"] * (REMOVED_MEMBERS + 1)))] == [REMOVED_MEMBERS, 1]
