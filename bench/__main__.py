@@ -38,6 +38,7 @@ from bench import (
     profiler,
     rates,
     regions,
+    removals,
     report,
     resp,
     scale,
@@ -497,6 +498,16 @@ def typed_keys(arguments: argparse.Namespace) -> int:
     return 0
 
 
+def mass_removals(arguments: argparse.Namespace) -> int:
+    """Print the time of each way to remove many members, and of the next calls on the key."""
+    where, names = _machine(arguments.dir), [x for x in removals.WAYS if arguments.only in x]
+    rows = removals.measure(names, arguments.members, arguments.dir, _print_line)
+    made = removals.document(machine=where, settings=_kept(arguments), rows=rows)
+    print(report.aligned(removals.table(made)))
+    _keep(arguments.json, made)
+    return 0
+
+
 def draw(arguments: argparse.Namespace) -> int:
     """Generate the results page from saved result files."""
     kept = [(path.name, _read(path)) for path in arguments.files]
@@ -547,6 +558,7 @@ _DOES = {
     "job-backlogs": job_backlogs,
     "job-recovery": job_recovery,
     "types": typed_keys,
+    "removals": mass_removals,
     "page": draw,
     "top": top,
 }

@@ -336,6 +336,16 @@ def _add_types(parser: argparse.ArgumentParser) -> None:
     _add_folder(parser)
 
 
+def _add_removals(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--members", type=_positive, default=100_000, metavar="N", help="members of each key"
+    )
+    parser.add_argument(
+        "--only", default="", metavar="TEXT", help="the removals whose names contain this"
+    )
+    _add_folder(parser)
+
+
 def _add_cas(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--systems",
@@ -560,6 +570,7 @@ _COMMANDS: Mapping[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] =
     "job-backlogs": ("find the largest backlog that a job library can take", _add_job_backlogs),
     "job-recovery": ("time Celery and rq after a freeze, and Celery's stop", _add_job_recovery),
     "types": ("measure large sorted sets, typed writes and HyperLogLogs", _add_types),
+    "removals": ("measure removals of many members, and the next calls", _add_removals),
     "page": ("generate a Markdown page with plots from result files", _add_page),
     "top": ("list the most expensive functions in raw profiles", _add_top),
 }

@@ -60,7 +60,7 @@ class Plan(NamedTuple):
     report: Callable[[str], None]
 
 
-class _Connection:
+class Connection:
     """A blocking Redis connection, on which any error reply ends the benchmark."""
 
     def __init__(self, address: str) -> None:
@@ -70,6 +70,7 @@ class _Connection:
         self._reader = hiredis.Reader(notEnoughData=...)
 
     def close(self) -> None:
+        """Close the socket."""
         self._socket.close()
 
     def send(self, commands: Iterable[Command], depth: int = 1) -> Any:
@@ -91,8 +92,8 @@ class _Connection:
         return reply
 
 
-def _connect(target: Target, place: int = 0) -> closing[_Connection]:
-    return closing(_Connection(target.where.split(",")[place]))
+def _connect(target: Target, place: int = 0) -> closing[Connection]:
+    return closing(Connection(target.where.split(",")[place]))
 
 
 def _load(target: Target, count: int, command: Callable[[range], Command]) -> None:
@@ -161,7 +162,7 @@ def _sizes(target: Target, plan: Plan) -> Iterator[Row]:
         yield _row(f"{name}, {plan.members:,} members", base, cpu["large"], cpu["small"])
 
 
-_ADDS: dict[str, Callable[[str, Sequence[int]], Command]] = {
+ADDS: dict[str, Callable[[str, Sequence[int]], Command]] = {
     "hash": lambda key, some: ("HSET", key, *(word for n in some for word in (n, n))),
     "set": lambda key, some: ("SADD", key, *some),
     "zset": lambda key, some: ("ZADD", key, *(word for n in some for word in (n, n))),
@@ -197,7 +198,7 @@ def _writer(target: Target, kind: str, keys: Iterable[str], first: int) -> Itera
         numbers = itertools.count(first, int(kind == "stream"))
         with _connect(target, 1) as redis:
             for key, n in zip(itertools.cycle(keys), numbers):
-                for command in (_ADDS[kind](key, [n]), _REMOVALS[kind](key, n)):
+                for command in (ADDS[kind](key, [n]), _REMOVALS[kind](key, n)):
                     if is_done.wait(_WRITER_PAUSE_S):
                         return
                     redis.send([command])
@@ -223,9 +224,7 @@ def _ranks(target: Target, plan: Plan) -> Iterator[Row]:
         step = 1 if kind == "stream" else _LOADED_AT_ONCE
         with _connect(target) as redis:
             for key, size in sizes.items():
-                redis.send(
-                    _ADDS[kind](key, range(size)[n : n + step]) for n in range(0, size, step)
-                )
+                redis.send(ADDS[kind](key, range(size)[n : n + step]) for n in range(0, size, step))
         with _writer(target, kind, sizes, max(sizes.values())):
             for line in lines:
                 sides = {key: side(line, key, size) for key, size in sizes.items()}

@@ -24,6 +24,7 @@ from bench import (
     isolation,
     rates,
     regions,
+    removals,
     report,
     resp,
     scale,
@@ -472,6 +473,17 @@ def _data_types(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     return [*lines, *_markdown_tables(data_types.tables(document))], []
 
 
+def _removals(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    about = (
+        f"Each key has {document['settings']['members']:,} members, and the stream a tenth of\n"
+        "that. Each removal runs once, with the scrub turned off. The Python client then writes\n"
+        "to the key, reads its first page, counts it, and removes one member. Its calls have the\n"
+        "default timeout of 5 s, and the Redis client waits for five minutes.\n"
+    )
+    lines = [_heading("Removing many members"), about]
+    return [*lines, *_markdown_tables([removals.table(document)])], []
+
+
 def _markdown_tables(tables: Sequence[Sequence[Sequence[str]]]) -> Iterator[str]:
     """Yield the Markdown lines of tables whose first row is the header."""
     for head, *rows in tables:
@@ -506,6 +518,7 @@ _SECTIONS = {
     "job-recovery": _job_recovery,
     "regions": _regions,
     "types": _data_types,
+    "removals": _removals,
 }
 
 

@@ -16,3 +16,10 @@ def test_a_small_run_compares_the_sizes_and_counts_the_visitors(tmp_path):
     kept = json.loads((tmp_path / "types.json").read_text("utf-8"))
     assert [row["command"].split(",")[0] for row in kept["rows"]] == ["ZSCORE", "top ten", "ZADD"]
     assert kept["estimate"] == pytest.approx(200, rel=0.03)
+
+
+def test_a_small_run_times_a_removal_and_the_next_calls(tmp_path):
+    words = ["removals", "--members", "50", "--only", "trim to 10", "--dir", str(tmp_path)]
+    assert main([*words, "--json", str(tmp_path / "removals.json")]) == 0
+    (row,) = json.loads((tmp_path / "removals.json").read_text("utf-8"))["rows"]
+    assert [type(each) for each in row["ms"]] == [float] * 5
