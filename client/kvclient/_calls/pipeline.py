@@ -192,6 +192,7 @@ class Pipeline:
                 if cluster.is_closed:
                     self._best = [errors.Unavailable(WAS_CLOSED) for _ in self.is_read]
                     return self._results(cluster)
+                sent_at = loop.time()
                 results, is_answered = await self._attempt(cluster, address, deadline)
                 failures = [each for each in results if isinstance(each, KVError)]
                 if not failures:
@@ -202,7 +203,11 @@ class Pipeline:
                 after_ms = round(1_000 * (loop.time() - began), 1)
                 self._tried[address] = Reply(address, str(failures[0]), after_ms)
                 should_retry = self._note(results, is_answered=is_answered)
-                if not should_retry or loop.time() >= deadline:
+                # A node that is overloaded would take as long again. A refusal that arrives after
+                # the deadline would only make the outcome uncertain.
+                is_refused = isinstance(failures[0], errors.Overloaded)
+                needed_s = loop.time() - sent_at if is_refused else 0
+                if not should_retry or loop.time() + needed_s >= deadline:
                     return self._results(cluster)
                 # Waiting does not upgrade a node, and does not free its disk.
                 if address not in cluster.versions.refused:
@@ -302,7 +307,7 @@ class Pipeline:
         except asyncio.CancelledError:
             if self.can_withdraw:
                 self._sent = stream, answer
-                stream.interrupt(request.id, cancels=self.is_blocking or self._is_pop)
+                stream.interrupt(request.id)
             elif not answer.cancelled() and answer.exception() is None:
                 self._drop(cluster, answer.result())
             raise

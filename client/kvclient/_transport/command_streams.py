@@ -202,11 +202,11 @@ class CommandStream(CallStream[pb.CommandsResponse]):
         self._streams.watch(self, now + link.heartbeat_s)
         return answer
 
-    def interrupt(self, number: int, *, cancels: bool) -> None:
-        """Fail a call that is unsent. A sent one gets its response, even if this `cancels` it."""
+    def interrupt(self, number: int) -> None:
+        """Fail a call that is unsent. Cancel a sent one, which still gets its response."""
         if number in self._unsent:
             self._fail(number, _INTERRUPTED)
-        elif cancels and number in self._waiting:
+        elif number in self._waiting:
             cancellation = pb.CommandsRequest(id=number, cancel=True).SerializeToString()
             self._send(-number, cancellation)  # Under its own id, the call would count as unsent.
 

@@ -27,7 +27,8 @@ from kvnode.redis.procedures.steps import Steps, wait
 from kvnode.redis.protocol.arguments import integer
 from kvnode.redis.protocol.replies import OK, QUOTED, CommandError, Encoded, Reply
 from kvnode.redis.state.session import Session
-from kvnode.redis.values.latching import StartAgain
+from kvnode.redis.values.latching import NotBegun, StartAgain, end_of_wait_us
+from kvnode.runtime.clock import now_us
 from kvproto.text.formatting import printable
 
 log = logging.getLogger(__name__)
@@ -151,9 +152,12 @@ def _in_worker(
 ) -> Steps[Reply]:
     """Have a worker compile a script, and run it unless `calls` is None. Return its reply."""
     host, user = session.host, _user_of(session)
-    worker = yield from wait(host.workers.take(user, host.limits))
+    most_s = (end_of_wait_us(session) - now_us()) / 1e6
+    worker = yield from wait(host.workers.take(user, host.limits, most_s))
     worker.has_stored = lambda: calls is not None and calls.has_stored
     try:
+        if session.client.has_given_up and not worker.has_stored():
+            raise NotBegun
         message = yield from wait(worker.exchange(request))
         if message.kind is Kind.SYNTAX_ERROR:
             raise CommandError(f"Error compiling script (new function): {_text_of(message)}")

@@ -7,7 +7,8 @@ the reply that it would have got in its turn.
 
 Invariants:
 - The combined commands have the same caller, and so the same rights, level and region.
-- An invalid command fails alone, and so does one whose caller has given up during a pause.
+- An invalid command fails alone, and so does one whose caller has given up.
+- No command waits for a leader that may wait beyond that command's deadline.
 - A member that was popped under a call id goes to that call, whose retry would find it.
 - A retry runs alone, and only that of the first command can find that it has added the member.
 """
@@ -26,11 +27,13 @@ from kvnode.redis.protocol.arguments import integer, real
 from kvnode.redis.protocol.replies import CommandError, Reply
 from kvnode.redis.state.session import Session
 from kvnode.redis.state.shared_calls import ALONE, Alone, Share
-from kvnode.redis.state.terms import ENDED, Attempt
+from kvnode.redis.state.terms import Attempt
 
 COMBINED: Final = frozenset(("HINCRBY", "HSET", "SADD", "ZADD", "SPOP"))
 _AMOUNT_BITS = 32
 """Larger increments run alone, so that any sum of the others fits into one write."""
+_DEADLINE_SLACK_US = 20_000
+"""Calls with equal timeouts can arrive with deadlines that are slightly out of order."""
 
 
 class Waiting(NamedTuple):
@@ -68,16 +71,31 @@ def join_similar(
     if member is None or session.watch is not None or not session.may_share_calls:
         return None
     similar = session.sharing_group, name, arguments[1], member
-    return session.host.shared_calls.join(similar, Waiting(arguments, attempt, session))
+    deadline_us = session.client.deadline_us + _DEADLINE_SLACK_US
+    return session.host.shared_calls.join(
+        similar,
+        Waiting(arguments, attempt, session),
+        lambda waiting: waiting[0].session.client.deadline_us <= deadline_us,
+    )
 
 
 def run_combined(
     session: Session, run: Callable[[list[bytes]], Steps[Reply]], waiting: list[Waiting]
 ) -> Steps[list[Reply | Alone]]:
     """Run similar commands as one, and return their replies. The first always gets a reply."""
+    places = [at for at, x in enumerate(waiting) if not (at and x.session.client.has_given_up)]
+    replies = yield from _run_wanted(session, run, [waiting[at] for at in places])
+    by_place = dict(zip(places, replies, strict=False))
+    return [by_place.get(at, ALONE) for at in range(len(waiting))]
+
+
+def _run_wanted(
+    session: Session, run: Callable[[list[bytes]], Steps[Reply]], waiting: list[Waiting]
+) -> Steps[list[Reply | Alone]]:
+    """Return the replies of the first commands. The others must run alone."""
     commands = [each.arguments for each in waiting]
-    if len(commands) == 1 or any(each.session.terms.until == ENDED for each in waiting):
-        return [(yield from run(commands[0])), *[ALONE] * (len(commands) - 1)]
+    if len(commands) == 1:
+        return [(yield from run(commands[0]))]
     arguments, divide = _combine(waiting)
     with session.joined_by([each.attempt for each in waiting]):
         session.terms = session.terms._replace(attempt=_writer(waiting))
@@ -90,7 +108,7 @@ def run_combined(
         replies = [reply] * len(commands) if is_error else divide(reply)
     if replies[0] is ALONE:
         replies[0] = yield from run(commands[0])
-    return [*replies, *[ALONE] * (len(commands) - len(replies))]
+    return replies
 
 
 def _writer(waiting: list[Waiting]) -> Attempt | None:

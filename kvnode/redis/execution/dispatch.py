@@ -56,7 +56,14 @@ from kvnode.redis.state.shared_calls import ALONE
 from kvnode.redis.state.watch import Watch
 from kvnode.redis.values.buffer import WriteBuffer, buffered
 from kvnode.redis.values.headers import retire_if_empty
-from kvnode.redis.values.latching import StartAgain, release_latches, take_latches
+from kvnode.redis.values.latching import (
+    NotBegun,
+    StartAgain,
+    end_of_wait_us,
+    may_wait,
+    release_latches,
+    take_latches,
+)
 from kvnode.redis.values.matches import with_matches
 from kvnode.redis.values.wholes import as_whole, new_moment
 from kvnode.runtime.clock import now_us
@@ -191,23 +198,29 @@ class Wave:
         stages, count, first = self._stages, len(self.calls), self.calls[0]
         share = None
         if not is_latched:
-            held, name = session.latches, first.command and first.command.name
+            held, name = session.latches, first.command.name if first.command else ""
             held.is_alone, held.needs_majority = stages is None, name in _SCRIPTS
             held.began_us = now_us() if name in _RUN_OTHERS else 0
             if (latches := (stages or first).latches) and (
                 latches := self._to_take(session, latches)
             ):
                 began_ns = monotonic_ns()
-                if first.command and first.command.name in COMBINED and not first.observation:
-                    share = join_similar(session, first.command.name, first.arguments)
-                if share is not None and not share.is_first:
-                    if (reply := (yield from share.result())) is not ALONE:
+                until_us = end_of_wait_us(session)
+                if name in COMBINED and not first.observation:
+                    share = join_similar(session, name, first.arguments)
+                while share is not None and not share.is_first:
+                    if (reply := (yield from share.result())) is ALONE:
+                        share = None
+                    elif isinstance(reply, NotBegun) and may_wait(session, until_us):
+                        # Only the leader's wait has ended.
+                        share = join_similar(session, name, first.arguments)
+                    else:
                         _note_joined(session, first, began_ns, reply)
                         return [reply]
-                    share = None
                 try:
                     reads = stages is not None or first.order is not _PUT
-                    yield from take_latches(session, {session.keyspace: latches}, compares=reads)
+                    wanted = {session.keyspace: latches}
+                    yield from take_latches(session, wanted, compares=reads, until_us=until_us)
                 except CommandError as error:
                     self.calls = [_refused(session, call, error, began_ns) for call in self.calls]
                 self._waited_ns = monotonic_ns() - began_ns

@@ -24,7 +24,7 @@ from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
 from kvnode.redis.values import leases
 from kvnode.redis.values.access import is_usable
-from kvnode.redis.values.latching import compare_again, contended, longest_wait_ms, without_latches
+from kvnode.redis.values.latching import NotBegun, compare_again, longest_wait_ms, without_latches
 from kvnode.redis.values.leases import Lease, Name
 from kvnode.runtime.clock import now_us
 from kvproto.policy.backoff import backoff
@@ -97,7 +97,7 @@ class Locks:
             if isinstance(results[0], CommandError):
                 raise results[0]
             if now_us() >= deadline_us:
-                raise contended()
+                raise NotBegun
             # Only a slow holder lengthens the pause, so a run that has waited is not put behind.
             holder, growth = results[0], (growth + _GROWTH if results[0] == holder else 0)
             pause_s = backoff(session.host.random.uniform, _FIRST_PAUSE_S, _LONGEST_PAUSE_S, growth)

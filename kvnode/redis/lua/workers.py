@@ -14,6 +14,7 @@ The node's bodies are RESP. A worker's message begins with a `Kind`.
 from __future__ import annotations
 
 import asyncio
+import math
 import signal
 import socket
 import subprocess
@@ -28,6 +29,7 @@ from pathlib import Path
 from time import monotonic
 from typing import NamedTuple
 
+from kvnode.core.messages.events import ErrorCode
 from kvnode.core.settings import Limits
 from kvnode.redis.protocol.replies import CommandError, Reply, encode
 
@@ -208,15 +210,15 @@ class Workers:
         self._waiting: dict[asyncio.Future[None], tuple[str, Limits]] = {}
         self._is_closed = False
 
-    async def take(self, user: str, limits: Limits) -> Worker:
+    async def take(self, user: str, limits: Limits, most_s: float = math.inf) -> Worker:
         """Return a worker whose time limit has begun. The caller must pass it to `give_back`.
 
-        `user` is empty in a cluster without users.
+        `user` is empty in a cluster without users. `most_s` shortens the wait for a worker.
 
         Raises:
             CommandError: No worker became free in time, or none could be started.
         """
-        await self._await_slot(user, limits)
+        await self._await_slot(user, limits, most_s)
         worker = None
         try:
             worker = self._take_idle() or Worker(limits)
@@ -285,19 +287,20 @@ class Workers:
         most = limits.script_workers
         return self._taken.total() < most and not (user and self._taken[user] >= most - most // 4)
 
-    async def _await_slot(self, user: str, limits: Limits) -> None:
+    async def _await_slot(self, user: str, limits: Limits, most_s: float) -> None:
         if self._has_slot(user, limits):
             self._taken[user] += 1
             return
         granted = asyncio.get_running_loop().create_future()
         self._waiting[granted] = user, limits
+        wait_s = min(most_s, (limits.script_ms + limits.timeout_ms) / 1_000)
         try:
-            await asyncio.wait([granted], timeout=(limits.script_ms + limits.timeout_ms) / 1_000)
+            await asyncio.wait([granted], timeout=wait_s)
         finally:
             self._waiting.pop(granted, None)
         if not granted.done():
             text = "node overloaded: other scripts kept its workers busy (script_workers)"
-            raise CommandError(text, "TRYAGAIN")
+            raise CommandError(text, "TRYAGAIN", ErrorCode.OVERLOADED)
 
     def _free_slot(self, user: str) -> None:
         self._taken -= Counter([user])

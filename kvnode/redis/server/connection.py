@@ -9,9 +9,10 @@ Invariants:
 - A command that has begun runs to its end even if its client disconnects, unless it is a long
   script. A blocked command ends without a reply as soon as its client stops sending, or its
   connection is to be closed.
-- After a pause of the process, no command of a client that has stopped sending starts a write,
-  because the client may have repeated it elsewhere and made further changes. The command gets an
-  error, in case the client has closed only its sending half.
+- A client has *given up* if it stops sending while it waits for a reply, or during a stall of the
+  process. None of its commands then begins, because it may have repeated them elsewhere and made
+  further changes. They get errors, in case the client has closed only its sending half. The
+  commands of a client that only sends and leaves still run.
 - A connection returns to the event loop after a few milliseconds, however much input it has.
 """
 
@@ -19,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import re
 from collections.abc import Callable
 from operator import attrgetter
@@ -65,7 +67,9 @@ _FULL_BYTES, _REST_S = 32 << 10, 0.1
 """If this much input has waited through a pause, the end of the connection may still be behind it
 on the client's machine. The node then reads for this long before it runs a command.
 """
-_GIVEN_UP = "this node was suspended before the command began, and nothing was changed"
+_WAITS_S = 0.05
+"""A client that is still connected this long after a wave has begun is waiting for its replies."""
+_GIVEN_UP = "the connection was closed while the command was delayed, and nothing was changed"
 _COMMAND_OF = attrgetter("command")
 _FIRST_BYTE = re.compile(rb"[\s!-~]")
 
@@ -101,6 +105,7 @@ class RedisConnection(asyncio.Protocol):
 
     reports_replies = True
     fails_over = False
+    deadline_us = math.inf
 
     def __init__(
         self,
@@ -137,7 +142,10 @@ class RedisConnection(asyncio.Protocol):
         """Whether nothing more is written."""
         self._has_dropped_input = self._has_hung_up = False
         self._is_overdue = shared.check_pause() < BACKLOG_S
-        """Whether the input may have waited through a pause of the process."""
+        """Whether the input has been delayed, so that a client which leaves has given up."""
+        self._is_waiting = False
+        """Whether the client has stayed connected for `_WAITS_S` since `active_at`."""
+        self._wait_timer: asyncio.TimerHandle | None = None
         self._timer: asyncio.TimerHandle | None = None
         self.session = open_session(self)
         self._receipts = Receipts(transport, self.session, self._advance)
@@ -182,6 +190,7 @@ class RedisConnection(asyncio.Protocol):
     def eof_received(self) -> bool:
         """Keep the connection open until the commands that have arrived are answered."""
         self.has_eof = True
+        self._is_overdue |= self._is_waiting
         self.session.interrupt()
         self._advance()
         return not self._is_finished
@@ -199,6 +208,7 @@ class RedisConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Drop the commands that have not begun."""
         self.is_closing = self._is_finished = True
+        self._is_overdue |= self._is_waiting
         self.session.interrupt()
         self._drop_input()
         self._set_timer(None)
@@ -215,6 +225,11 @@ class RedisConnection(asyncio.Protocol):
     def has_gone(self) -> bool:
         """Whether the client has stopped sending, or has disconnected."""
         return self.has_eof or self._is_finished
+
+    @property
+    def has_given_up(self) -> bool:
+        """Whether the client has gone because its commands were delayed."""
+        return self._is_overdue and self._has_stopped_sending()
 
     @property
     def input_bytes(self) -> int:
@@ -283,6 +298,7 @@ class RedisConnection(asyncio.Protocol):
             return
         session, is_drained, has_begun = self.session, False, False
         self._is_advancing, self._work, self.active_at = True, 0, monotonic()
+        self._is_waiting = False
         try:
             while not (self._is_running or self.is_closing or self._is_scheduled):
                 if self._waits_for_reader():
@@ -301,6 +317,8 @@ class RedisConnection(asyncio.Protocol):
                     break
         finally:
             self._is_advancing = False
+        if self._is_running and self._wait_timer is None:
+            self._wait_timer = self._loop.call_later(_WAITS_S, self._note_waiting)
         # This precedes the replies, because a client may stop sending as soon as it has them.
         if self._is_overdue and is_drained and not self.input_bytes:
             self._is_overdue = has_input(self._transport) or self._has_stopped_sending()
@@ -319,15 +337,24 @@ class RedisConnection(asyncio.Protocol):
 
     def _run(self, wave: Wave) -> None:
         self._running = wave.calls
-        if self._is_overdue and self._has_stopped_sending():
+        if self.has_given_up:
             self._on_replies([CommandError(_GIVEN_UP, "TRYAGAIN")] * len(wave.calls))
         else:
             steps = wave.run(self.session, may_postpone=True)
             run = self._shared.driver.run(steps, self.session.caller, self._on_replies)
             self._wave_run = run if self._is_running else None
 
+    def _note_waiting(self) -> None:
+        self._wait_timer = None
+        if not self._is_running:
+            return
+        if (left_s := self.active_at + _WAITS_S - monotonic()) > _WAITS_S / 10:
+            self._wait_timer = self._loop.call_later(left_s, self._note_waiting)
+        else:
+            self._is_waiting = not self._has_stopped_sending()
+
     def _has_stopped_sending(self) -> bool:
-        return self.has_eof or has_stopped_sending(self._transport)
+        return self.has_gone or has_stopped_sending(self._transport)
 
     def _is_turn_over(self) -> bool:
         return monotonic() - self.active_at > _TURN_S

@@ -12,7 +12,6 @@ Invariants:
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from typing import Final
 
@@ -37,6 +36,7 @@ from kvnode.redis.typed.keys import TypedKey
 from kvnode.redis.typed.lists import takers
 from kvnode.redis.values.attempts import end_writes, under_terms
 from kvnode.runtime.clients.validation import EXPIRED, InvalidOperation
+from kvnode.runtime.clock import now_us
 from kvproto import kv_pb2
 from kvproto.formats.commands import COMMANDS_MAX, REPLIES_BYTES_MAX
 from kvproto.policy.command_retries import may_block
@@ -109,8 +109,6 @@ class RunningRequest(NoConnection):
         """The memory that `reserve` has granted for the replies."""
         self.has_gone = False
         """Whether the caller has cancelled the request, or has disconnected."""
-        self.deadline = math.inf
-        """The time of the event loop after which no command begins."""
         self.driven: Run | None = None
         self._has_lost_reply = self._was_paused = False
         self._on_hold, self._reserve = on_hold, reserve
@@ -137,10 +135,10 @@ class RunningRequest(NoConnection):
             self._end_writes()
         self.close()
 
-    def on_resumed(self, now: float) -> None:
+    def on_resumed(self) -> None:
         """Write nothing more if the caller has given up during a pause, or turns out to have."""
         self._was_paused = True
-        if self.has_gone or now >= self.deadline:
+        if self.has_gone or now_us() >= self.deadline_us:
             self._end_writes()
 
     def _end_writes(self) -> None:

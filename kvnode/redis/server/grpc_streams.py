@@ -151,7 +151,7 @@ class _CommandStream(CallStream[_Response]):
         if self._has_read:  # Otherwise it is like a stream that was opened during the pause.
             self._announce_close(_WAS_PAUSED)
         for request in list(self._running.values()):
-            request.on_resumed(self._loop.time())
+            request.on_resumed()
 
     def _announce_close(self, why: str) -> None:
         if not self._why_sent_away:
@@ -262,7 +262,7 @@ class _CommandStream(CallStream[_Response]):
         self._request_bytes += size
         timer = None
         if timeout_ms:
-            request.deadline = self._loop.time() + timeout_ms / 1_000
+            request.deadline_us = now_us() + 1_000 * timeout_ms
             timer = self._loop.call_later(timeout_ms / 1_000, request.close)
         on_done = partial(self._on_done, request, size, timer)
         request.driven = self._shared.driver.run(steps, self._caller, on_done)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import secrets
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
@@ -181,6 +182,8 @@ class Client(Output, Protocol):
     """Whether it calls `Session.on_replied` after each wave of commands."""
     fails_over: bool
     """Whether it repeats a refused command at another node, so that waiting here is pointless."""
+    deadline_us: float
+    """When it stops waiting for replies, by the monotonic clock. Infinite if that is unknown."""
     address: str
     local_address: str
     opened_at: float
@@ -190,6 +193,10 @@ class Client(Output, Protocol):
     @property
     def has_gone(self) -> bool:
         """Whether the client has stopped sending, has disconnected or has cancelled its request."""
+
+    @property
+    def has_given_up(self) -> bool:
+        """Whether it has gone after waiting in vain, unlike a client that only sends and leaves."""
 
     @property
     def input_bytes(self) -> int:
@@ -209,9 +216,15 @@ class NoConnection:
     """The `Client` of a session that has no connection, such as that of a background job."""
 
     is_closing = has_eof = has_gone = reports_replies = fails_over = False
+    deadline_us = math.inf
     address = local_address = ""
     opened_at = active_at = 0.0
     input_bytes = unsent_bytes = 0
+
+    @property
+    def has_given_up(self) -> bool:
+        """Whether nobody wants the commands any longer."""
+        return self.has_gone
 
     def hold(self, size: int) -> None:
         """Do nothing, because the limits on connections do not apply."""
@@ -406,9 +419,12 @@ class Session:
                 self.host.spawn(work)
 
     def interrupt(self) -> None:
-        """Make a blocked command notice that its client has left, or has been unblocked."""
+        """Make a waiting command notice that its client has left, or has been unblocked."""
         if self.waiter is not None:
             self.waiter.interrupt()
+        holds = self.latches.holds
+        if holds and (end_wait := holds[0].on_granted) and self.client.has_given_up:
+            end_wait()
 
     def become(self, caller: Caller) -> None:
         """Run the following commands as another caller."""

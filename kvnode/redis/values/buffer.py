@@ -59,8 +59,8 @@ from kvnode.redis.values.commits import (
 from kvnode.redis.values.draft_scans import MemberDrafts, for_store, overlaid
 from kvnode.redis.values.drafts import OVERWRITES, Address, Draft
 from kvnode.redis.values.latching import (
+    NotBegun,
     StartAgain,
-    contended,
     has_lost_latch,
     has_majority,
     is_losing_latch,
@@ -519,7 +519,7 @@ def buffered(new_buffer: Callable[[], WriteBuffer], attempt: Callable[[], Steps[
             whole.buffer = None
         deadline_us = deadline_us or now_us() + 1_000 * longest_wait_ms(session)
         if now_us() >= deadline_us:
-            raise contended()
+            raise NotBegun
         yield from take_latches_again(session, wider)
 
 

@@ -7,6 +7,8 @@ Invariants:
 - No latch is held while the node waits for a client, or while a command is blocked.
 - A session that holds latches waits only briefly for further ones, because that can deadlock.
 - A command never goes on without a latch that it has requested.
+- A command gets its first latches only while its caller still waits, and has time left for a reply.
+  Otherwise it is refused, and has changed nothing.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from collections.abc import Iterable
 from typing import TypeVar
 
 from kvnode.core.base.leaf_match import PREFIX_SHIFT
+from kvnode.core.messages.events import ErrorCode
 from kvnode.core.requests.latches.requester import Hold, Protection, Wanted
 from kvnode.core.requests.latches.table import EXCLUSIVE, READING, Modes
 from kvnode.core.requests.scan.latched_reads import NESTED_WAIT_MS
@@ -33,6 +36,8 @@ LATE_WAIT_MS = 2_000
 """How long a command that has stored writes waits for a further key, which can be a deadlock."""
 _RESTART_AFTER_MS = 50
 """How long any other command waits for a further key, before it starts again."""
+_WAIT_SHARE = 0.9
+"""The share of its time left that a command may wait for its keys. It needs the rest to run."""
 _RECONNECT_S = 0.02
 _BROKEN, _LOST = Protection.BROKEN, Protection.LOST  # Access to enum members is slow.
 _NO_MAJORITY = "a script or a watched transaction needs a majority of the replicas of each key"
@@ -47,6 +52,17 @@ class StartAgain(Exception):
         """The latches that it needs in addition, or in another mode."""
 
 
+class NotBegun(CommandError):
+    """A command has waited for its keys in vain, or its caller has given up meanwhile."""
+
+    def __init__(self) -> None:
+        text = (
+            "other commands kept the key busy, and nothing was changed: retry after a pause, "
+            "use fewer concurrent callers, or spread the load over several keys"
+        )
+        super().__init__(text, "TRYAGAIN", ErrorCode.OVERLOADED)
+
+
 def require_key_alone(session: Session, key: bytes) -> None:
     """Raise StartAgain if a command shares its key's latch, and can take the latch again."""
     if session.may_block and session.latches.is_alone:
@@ -56,32 +72,39 @@ def require_key_alone(session: Session, key: bytes) -> None:
             raise StartAgain({keyspace: {name: EXCLUSIVE}})
 
 
-def take_latches(session: Session, wanted: Wanted, *, compares: bool = True) -> Steps[None]:
+def take_latches(
+    session: Session, wanted: Wanted, *, compares: bool = True, until_us: int = 0
+) -> Steps[None]:
     """Take those of the latches that the session has not requested yet.
 
     `compares` says whether the command has a use for matches (kvnode.redis.values.matches).
+    `until_us` is the result of `end_of_wait_us`, if the wait has begun earlier.
 
     Raises:
-        CommandError: The latches stayed busy for too long, or lack a majority that they need.
+        NotBegun: The latches stayed busy for too long, or the caller has given up.
+        CommandError: The latches lack a majority that they need.
         StartAgain: The session has other latches, so it must take all of them at once.
     """
     if session.latches.holds:
         yield from _take_further(session, wanted)
         return
-    while hold := _acquire(session, wanted, compares=compares):
+    until_us = until_us or end_of_wait_us(session)
+    while True:
+        if not may_wait(session, until_us):
+            raise NotBegun
+        if (hold := _acquire(session, wanted, compares=compares)) is None:
+            return
         if not hold.is_granted:
-            yield LatchWait(hold, longest_wait_ms(session))
-        if not hold.is_granted:
+            yield LatchWait(hold, (until_us - now_us()) // 1_000 + 1)
+        if not hold.is_granted or session.client.has_given_up:
             release_latches(session)
-            raise contended()
+            raise NotBegun
         # Peers close the links of a node that is paused, and accept new ones within a moment.
         is_rejoining = hold.lacks_majority and session.host.check_pause() < BACKLOG_S
         if not (is_rejoining or hold.protection is _LOST):
             break
         release_latches(session)
         yield from sleep(_RECONNECT_S)
-    if hold is None:
-        return
     if hold.lacks_majority and session.latches.needs_majority:
         release_latches(session)
         raise CommandError(_NO_MAJORITY, "NOREPLICAS")
@@ -94,7 +117,7 @@ def _take_further(session: Session, wanted: Wanted) -> Steps[None]:
     may_restart = bool(buffer and buffer.may_restart)
     wait_ms = _RESTART_AFTER_MS if may_restart else LATE_WAIT_MS
     if not (yield from request_latches(session, wanted, wait_ms)):
-        raise StartAgain if may_restart else contended()
+        raise StartAgain if may_restart else NotBegun
     if session.latches.needs_majority and not has_majority(session):
         raise CommandError(_NO_MAJORITY, "NOREPLICAS")
 
@@ -245,7 +268,7 @@ def between_commands(session: Session, keys: Iterable[bytes], read: Steps[T]) ->
         if not hold.is_granted:
             yield LatchWait(hold, NESTED_WAIT_MS if held else session.host.limits.timeout_ms // 2)
         if not hold.is_granted:
-            raise contended()
+            raise NotBegun
         result = yield from read
     except Exception:  # A `finally` would also run when a stopped node's commands are discarded.
         latches.release(hold)
@@ -255,13 +278,20 @@ def between_commands(session: Session, keys: Iterable[bytes], read: Steps[T]) ->
 
 
 def longest_wait_ms(session: Session) -> int:
-    """Return how long a command waits for its keys. It outlasts the lease of a dead node."""
+    """Return the longest wait for a key. It outlasts the lease of a dead node."""
     return lease_ms(session) + session.host.limits.timeout_ms
 
 
-def contended() -> CommandError:
-    """Return the error of a command that has waited for its key in vain."""
-    return CommandError("other commands kept the key busy, and nothing was changed", "TRYAGAIN")
+def end_of_wait_us(session: Session) -> int:
+    """Return when a wait for keys that begins now must end, by the monotonic clock."""
+    now = now_us()
+    left_us = _WAIT_SHARE * (session.client.deadline_us - now)
+    return now + int(min(left_us, 1_000 * longest_wait_ms(session)))
+
+
+def may_wait(session: Session, until_us: int) -> bool:
+    """Return whether a command still has a caller, and time to wait for its keys."""
+    return not session.client.has_given_up and now_us() < until_us
 
 
 def _suspend_if_alone(session: Session) -> Wanted:

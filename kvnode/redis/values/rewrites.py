@@ -35,7 +35,7 @@ from kvnode.redis.values.attempts import counter_in, is_counter
 from kvnode.redis.values.buffer import unbuffered
 from kvnode.redis.values.commits import commit
 from kvnode.redis.values.headers import retire_if_empty
-from kvnode.redis.values.latching import contended, longest_wait_ms, without_latches
+from kvnode.redis.values.latching import NotBegun, longest_wait_ms, without_latches
 from kvnode.redis.values.stored import Update, generation_of
 from kvnode.runtime.clients.requests import ConditionalCall, Decision, Read, Write
 from kvnode.runtime.clock import now_us
@@ -180,7 +180,7 @@ def rewrite_record(
             seen, pauses = None, pauses + 1
         elif (seen := (yield from _with_lease(session, target, plan, lease))) is None:
             return True
-    raise contended()
+    raise NotBegun
 
 
 def delete_version(session: Session, target: Target, version: int) -> Steps[Decision]:

@@ -2,6 +2,7 @@
 
 The latches of one command form a *hold*, which has a *part* for each chosen replica. The parts are
 ordered by node number. All are first tried at once, and after a refusal they are taken in order.
+A hold that needs a latch exclusively first waits for its turn (`KeyLines`), without any parts.
 
 Invariants:
 - A part waits only while no later part is requested or granted, which rules out deadlock.
@@ -21,8 +22,9 @@ from enum import Enum, auto
 from typing import Protocol, TypeAlias
 
 from kvnode.core.base.leaf_match import PREFIX_SHIFT, LeafMatch
+from kvnode.core.requests.latches.key_lines import KeyLines
 from kvnode.core.requests.latches.quorums import LatchQuorum, choose_quorum
-from kvnode.core.requests.latches.table import LatchRequest, LatchTable, Modes
+from kvnode.core.requests.latches.table import EXCLUSIVE, LatchRequest, LatchTable, Modes
 from kvnode.core.requests.quorum.own_copy import OwnCopy
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.ring.topology import Topology
@@ -103,6 +105,11 @@ class Hold:
     """Whether it needs a majority even in a keyspace whose commands are not isolated."""
     is_global: bool = False
     """Whether it needs a majority of all regions' replicas even in a `local` keyspace."""
+    line: int | None = None
+    """The latch in whose line it waits or has its turn."""
+    awaits_turn: bool = False
+    compares: bool = False
+    """Whether its command has a use for `matches`."""
     compared: str = ""
     """The keyspace whose leaves the hold compares, or empty if it compares none."""
     candidates: dict[int, LeafMatch] = field(default_factory=dict)
@@ -131,6 +138,7 @@ class Latches:
         self._slow_peers: frozenset[int] = frozenset()
         self._unanswered: dict[int, tuple[Hold, LatchRequest]] = {}
         self._quorums: dict[tuple[str, int], LatchQuorum] = {}
+        self._lines: KeyLines[Hold] = KeyLines()
         self._last_id = 0
         self.refresh()
 
@@ -154,19 +162,14 @@ class Latches:
             is_global: As in `Hold`. It needs `needs_isolation`.
             compares: Whether the command is going to read, and so wants `Hold.matches`.
         """
-        if self._topology is not self._current_topology():
-            self.refresh()
-        hold = Hold(wanted, overtakes, [], [], is_everywhere=is_everywhere)
-        hold.needs_isolation, hold.is_global = needs_isolation, is_global
+        hold = Hold(wanted, overtakes, [], [], is_everywhere=is_everywhere, awaits_turn=True)
+        hold.needs_isolation, hold.is_global, hold.compares = needs_isolation, is_global, compares
         self.holds[hold] = None
-        parts, hold.lacks_majority = self._plan(hold, ())
-        hold.parts = parts
-        if compares and len(wanted) == 1 and not needs_isolation:
-            self._begin_comparing(hold)
-        for part in parts:
-            if part[2] or not self._request(hold, part, waits=part is parts[-1]):
-                break
-        self._advance(hold)
+        names = [x for modes in wanted.values() for x, mode in modes.items() if mode == EXCLUSIVE]
+        if names and not (overtakes or is_everywhere):
+            hold.line = self._lines.choose(names)
+        if hold.line is None or self._lines.join(hold.line, hold):
+            self._begin(hold)
         return hold
 
     def release(self, hold: Hold) -> None:
@@ -174,6 +177,10 @@ class Latches:
         del self.holds[hold]
         self._stop_comparing(hold)
         self._withdraw(hold.sent)
+        if hold.line is not None:
+            following = self._lines.leave(hold.line, hold, gives_up=not hold.is_granted)
+            if following is not None:
+                self._begin(following)
 
     def involves(self, node: int) -> bool:
         """Return whether any command holds or waits for a latch at a node."""
@@ -236,13 +243,27 @@ class Latches:
         self._shift = TOKEN_BITS - topology.partition_bits
         self._quorums.clear()
         self.own_copy.invalidate_all()  # A running command may have lost a latch.
-        for hold in self.holds:  # This comes first, because changing one hold can advance another.
+        begun = [hold for hold in self.holds if not hold.awaits_turn]
+        for hold in begun:  # This comes first, because changing one hold can advance another.
             hold.is_outdated = True
             self._stop_comparing(hold)
-        for hold in sorted(self.holds, key=lambda hold: not hold.is_granted):
+        for hold in sorted(begun, key=lambda hold: not hold.is_granted):
             self._advance(hold)
 
     # ---- taking the parts ------------------------------------------------------------------
+
+    def _begin(self, hold: Hold) -> None:
+        """Try all parts of a hold that has its turn."""
+        if self._topology is not self._current_topology():
+            self.refresh()
+        parts, hold.lacks_majority = self._plan(hold, ())
+        hold.parts, hold.awaits_turn = parts, False
+        if hold.compares and len(hold.wanted) == 1 and not hold.needs_isolation:
+            self._begin_comparing(hold)
+        for part in parts:
+            if part[2] or not self._request(hold, part, waits=part is parts[-1]):
+                break
+        self._advance(hold)
 
     def _advance(self, hold: Hold) -> None:
         """Wait for the first part that is missing, or grant the hold."""
