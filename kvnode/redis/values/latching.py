@@ -38,6 +38,8 @@ _RESTART_AFTER_MS = 50
 """How long any other command waits for a further key, before it starts again."""
 _WAIT_SHARE = 0.9
 """The share of its time left that a command may wait for its keys. It needs the rest to run."""
+_LAG_US = 500
+"""In a burst, each command is assumed to delay the requests and replies of the others by this."""
 _RECONNECT_S = 0.02
 _BROKEN, _LOST = Protection.BROKEN, Protection.LOST  # Access to enum members is slow.
 _NO_MAJORITY = "a script or a watched transaction needs a majority of the replicas of each key"
@@ -285,8 +287,12 @@ def longest_wait_ms(session: Session) -> int:
 def end_of_wait_us(session: Session) -> int:
     """Return when a wait for keys that begins now must end, by the monotonic clock."""
     now = now_us()
-    left_us = _WAIT_SHARE * (session.client.deadline_us - now)
-    return now + int(min(left_us, 1_000 * longest_wait_ms(session)))
+    left_us, lag_us = (
+        session.client.deadline_us - now,
+        _LAG_US * len(session.host.node.latches.holds),
+    )
+    wait_us = max(_WAIT_SHARE * left_us - lag_us, left_us / 2)
+    return now + int(min(wait_us, 1_000 * longest_wait_ms(session)))
 
 
 def may_wait(session: Session, until_us: int) -> bool:

@@ -1,23 +1,29 @@
-"""Orders the commands of one node that need the same latch exclusively.
+"""Limits how many commands of one node hold or request the same latch.
 
-Only the first of them requests it from the replicas. The others wait in a *line* on their own node,
-where waiting and giving up cost no message, and where they delay no other node's commands.
+Commands that all run at once would all finish too late. So only those with a *turn* request the
+latch from the replicas. The others wait in a *line* on their own node, where waiting and giving up
+cost no message, and where they delay no command of another kind or of another node.
 
 A line is served in the order of arrival until a command gives up. The oldest commands are then the
-ones whose callers are about to leave too, so the next turns go to the newest. See "adaptive LIFO"
-in Maurer, "Fail at Scale" (2015).
+ones whose callers are about to leave too, so the next turns go to the newest.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
+from typing import Generic, TypeAlias, TypeVar
+
+from kvnode.core.requests.latches.table import EXCLUSIVE
 
 T = TypeVar("T")
+Latch: TypeAlias = tuple[int, int]
+"""A latch's name and mode."""
 
-NEWEST_FIRST_TURNS = 16
-"""The number of turns that go to the newest command after one has given up."""
+SHARED_TURNS = 256
+"""The number of commands that have their turn at once, if they can share their latch."""
+NEWEST_FIRST_ROUNDS = 16
+"""After a command has given up, each of a line's turns goes to the newest one this many times."""
 
 
 @dataclass(slots=True)
@@ -27,34 +33,41 @@ class _Line(Generic[T]):
 
 
 class KeyLines(Generic[T]):
-    """A line for each latch at which a command has its turn."""
+    """The turns and the lines of one node."""
 
     def __init__(self) -> None:
-        self._lines: dict[int, _Line[T]] = {}
+        self._turns: dict[Latch, int] = {}
+        self._lines: dict[Latch, _Line[T]] = {}
 
-    def choose(self, names: list[int]) -> int:
-        """Return the latch in whose line a command with several exclusive latches waits."""
-        return min(self._lines.keys() & names or names)
-
-    def join(self, name: int, command: T) -> bool:
+    def join(self, latch: Latch, command: T) -> bool:
         """Add a command, which must `leave` later. Return whether it has its turn at once."""
-        if (line := self._lines.get(name)) is None:
-            self._lines[name] = _Line()
-        else:
-            line.waiting[command] = None
-        return line is None
+        taken = self._turns.get(latch, 0)
+        if not taken or taken < _turns_of(latch):
+            self._turns[latch] = taken + 1
+            return True
+        if latch not in self._lines:
+            self._lines[latch] = _Line()
+        self._lines[latch].waiting[command] = None
+        return False
 
-    def leave(self, name: int, command: T, *, gives_up: bool) -> T | None:
-        """Remove a command. If it had its turn, return the command that has the next one."""
-        line = self._lines[name]
+    def leave(self, latch: Latch, command: T, *, gives_up: bool) -> T | None:
+        """Remove a command. If another one gets its turn, return that."""
+        if (line := self._lines.get(latch)) is None:
+            if others := self._turns.pop(latch) - 1:
+                self._turns[latch] = others
+            return None
+        following = None
         if gives_up:
-            line.newest_first_turns = NEWEST_FIRST_TURNS
+            line.newest_first_turns = NEWEST_FIRST_ROUNDS * _turns_of(latch)
         if command in line.waiting:
             del line.waiting[command]
-            return None
+        else:
+            following, _ = line.waiting.popitem(last=line.newest_first_turns > 0)
+            line.newest_first_turns -= 1
         if not line.waiting:
-            del self._lines[name]
-            return None
-        is_newest_first = line.newest_first_turns > 0
-        line.newest_first_turns -= is_newest_first
-        return line.waiting.popitem(last=is_newest_first)[0]
+            del self._lines[latch]
+        return following
+
+
+def _turns_of(latch: Latch) -> int:
+    return 1 if latch[1] == EXCLUSIVE else SHARED_TURNS

@@ -2,7 +2,7 @@
 
 The latches of one command form a *hold*, which has a *part* for each chosen replica. The parts are
 ordered by node number. All are first tried at once, and after a refusal they are taken in order.
-A hold that needs a latch exclusively first waits for its turn (`KeyLines`), without any parts.
+Before that, a hold waits without any parts for its turn at its first latch (`KeyLines`).
 
 Invariants:
 - A part waits only while no later part is requested or granted, which rules out deadlock.
@@ -22,9 +22,9 @@ from enum import Enum, auto
 from typing import Protocol, TypeAlias
 
 from kvnode.core.base.leaf_match import PREFIX_SHIFT, LeafMatch
-from kvnode.core.requests.latches.key_lines import KeyLines
+from kvnode.core.requests.latches.key_lines import KeyLines, Latch
 from kvnode.core.requests.latches.quorums import LatchQuorum, choose_quorum
-from kvnode.core.requests.latches.table import EXCLUSIVE, LatchRequest, LatchTable, Modes
+from kvnode.core.requests.latches.table import LatchRequest, LatchTable, Modes
 from kvnode.core.requests.quorum.own_copy import OwnCopy
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.ring.topology import Topology
@@ -105,7 +105,7 @@ class Hold:
     """Whether it needs a majority even in a keyspace whose commands are not isolated."""
     is_global: bool = False
     """Whether it needs a majority of all regions' replicas even in a `local` keyspace."""
-    line: int | None = None
+    line: Latch | None = None
     """The latch in whose line it waits or has its turn."""
     awaits_turn: bool = False
     compares: bool = False
@@ -165,9 +165,8 @@ class Latches:
         hold = Hold(wanted, overtakes, [], [], is_everywhere=is_everywhere, awaits_turn=True)
         hold.needs_isolation, hold.is_global, hold.compares = needs_isolation, is_global, compares
         self.holds[hold] = None
-        names = [x for modes in wanted.values() for x, mode in modes.items() if mode == EXCLUSIVE]
-        if names and not (overtakes or is_everywhere):
-            hold.line = self._lines.choose(names)
+        if wanted and not (overtakes or is_everywhere):
+            hold.line = next(iter(next(iter(wanted.values())).items()), None)
         if hold.line is None or self._lines.join(hold.line, hold):
             self._begin(hold)
         return hold
