@@ -136,7 +136,10 @@ class Server:
         self._overrides = dict(overrides)
         self._is_listening = False
         self._watchdog = Watchdog(
-            self._on_away, away_s=limits.silence_ms / 1_000, on_stalled=self.node.latches.on_stalled
+            self._on_away,
+            away_s=limits.silence_ms / 1_000,
+            on_stalled=self._on_stalled,
+            on_silent=self.node.latches.on_stalled,
         )
         self._quorum_reach = QuorumReach(node)
         self._site = site
@@ -628,14 +631,18 @@ class Server:
                 break
             await asyncio.sleep(_DRAIN_POLL_S)
 
+    def _on_stalled(self) -> None:
+        """Keep the requests that were given up during a stall of the process from running."""
+        self._redis.on_stalled()
+        if self._is_listening:
+            self._listener.on_resumed()
+
     def _on_away(self, seconds: float) -> None:
-        """Keep the requests that were given up during a pause of the process from running."""
+        """Have clients and peers repeat the requests that have waited through a pause."""
         log.warning("was_away ms=%d note=this process was stalled or suspended", 1_000 * seconds)
         self._clients.gate.on_resumed()
         self._clients.end_streams()
         self._redis.on_resumed()
-        if self._is_listening:
-            self._listener.on_resumed()
         self._inbound.on_resumed(seconds)
 
     def _turn_away(self) -> None:

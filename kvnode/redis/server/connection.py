@@ -64,7 +64,7 @@ and so are `_WORK_BYTES` of input or output.
 """
 _WORK_BYTES = 512
 _FULL_BYTES, _REST_S = 32 << 10, 0.1
-"""If this much input has waited through a pause, the end of the connection may still be behind it
+"""If this much input has waited through a stall, the end of the connection may still be behind it
 on the client's machine. The node then reads for this long before it runs a command.
 """
 _WAITS_S = 0.05
@@ -81,7 +81,7 @@ class Shared(NamedTuple):
         driver: Runs the commands.
         partial_messages: Limits the input and the transactions of authenticated connections.
         unread_output: Limits their unread replies.
-        check_pause: Calls `on_resumed` of each connection if the process has just been paused.
+        check_pause: Calls `on_stalled` of each connection if the process has just stalled.
         web_port: The node's HTTP port, for the error that an HTTP request gets.
     """
 
@@ -266,14 +266,12 @@ class RedisConnection(asyncio.Protocol):
         if is_blocked or (has_paused and not has_input(self._transport)):
             self.close()
 
-    def on_resumed(self) -> None:
-        """Keep the commands from writing if the client has given up during a pause."""
+    def on_stalled(self) -> None:
+        """Keep the commands from writing if the client has given up during a stall."""
         has_left = self._has_stopped_sending()
         self._is_overdue = has_left or bool(self.input_bytes) or has_input(self._transport)
         if has_left and self._wave_run is not None:
             end_writes(self.session, self._wave_run)
-        elif self.session.is_subscribed:
-            self.close()  # A subscriber has no other way to learn that it has missed messages.
 
     def hang_up(self) -> None:
         """Close the connection once the running command has ended, without sending its reply."""

@@ -181,11 +181,17 @@ class RedisService:
             session.client.close()
         self.host.waiters.interrupt_all()
 
+    def on_stalled(self) -> None:
+        """Keep the commands that were given up during a stall of the process from writing."""
+        for session in list(self.host.sessions.values()):
+            cast("RedisConnection", session.client).on_stalled()
+
     def on_resumed(self) -> None:
-        """Keep the commands that were given up during a pause of the process from writing."""
+        """After a stall that was a pause, send away the gRPC streams and the subscribers."""
         self.grpc.on_resumed()
         for session in list(self.host.sessions.values()):
-            cast("RedisConnection", session.client).on_resumed()
+            if session.is_subscribed:  # It has no other way to learn that it has missed messages.
+                session.client.close()
 
     async def see_off(self, timeout_s: float) -> None:
         """Send Sentinel clients to other nodes, by closing each connection while it is not in use.

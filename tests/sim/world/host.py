@@ -460,6 +460,7 @@ class Host:
             self.pump.latches.on_stalled()
             self.transport.inbound.on_resumed((world.now_us - self._paused_us) / 1e6)
             if self.redis is not None:
+                self.soon(self.redis.service.on_stalled)
                 self.soon(self.redis.service.on_resumed)
         for act, args in frozen:
             world.after(0, act, *args)

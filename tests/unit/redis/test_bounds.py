@@ -277,7 +277,7 @@ async def test_node_that_cannot_serve_answers_running_commands_and_sends_clients
 async def test_a_command_from_a_pause_runs_unless_its_client_has_left(site, has_left) -> None:
     def check_pause():
         if pauses:
-            pauses.pop().on_resumed()
+            pauses.pop().on_stalled()
         return math.inf
 
     pauses: list = []

@@ -64,7 +64,7 @@ async def test_only_the_command_whose_client_has_left_during_a_pause_fails(site,
     def pause():
         [*site.redis.host.sessions.values()][place].client.has_eof = True
         site.clients.executor.check_pause = lambda: 1.0
-        site.redis.on_resumed()
+        site.redis.on_stalled()
 
     replies, _ = await queue_up(site, ["HINCRBY k f 1"] * 3, pause)
     assert isinstance(replies.pop(place), str) and sorted(replies) == [1, 2]
