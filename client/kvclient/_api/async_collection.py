@@ -7,13 +7,17 @@ other key. It is distinct from a key of the same name outside the collection.
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+import math
+from collections.abc import AsyncIterator, Callable, Hashable
+from contextlib import closing
 from functools import partial
+from time import monotonic
 from typing import Any
 
 from kvclient._api.async_cache_miss import range_marker
 from kvclient._api.async_claims import AsyncClaims
 from kvclient._api.async_typed import AsyncTypedKeys
+from kvclient._api.async_update_queue import AsyncUpdateTurn
 from kvclient._api.mixins import AsyncCollectionAccess
 from kvclient._base.advice import refuse_lone_bound
 from kvclient._calls import responses, validation
@@ -25,9 +29,14 @@ from kvclient._calls.scan_position import ScanPosition, Watch
 from kvclient._calls.validation import Key
 from kvclient._routing.operation import Operation
 from kvclient._sessions.session import Session
-from kvclient.errors import KVError, PartialFailure, Uncertain, unrepeatable
+from kvclient.errors import KVError, Overloaded, PartialFailure, Uncertain, unrepeatable
 from kvclient.results import Claimed
 from kvproto import kv_pb2 as pb
+
+_NOT_BEGUN = (
+    "this call has waited for the client's other deletes of the same entries, which failed, and "
+    "has deleted nothing: call it again"
+)
 
 
 class AsyncCollection(AsyncCollectionAccess, AsyncClaims):
@@ -250,7 +259,8 @@ class AsyncCollection(AsyncCollectionAccess, AsyncClaims):
 
         This is not atomic. A key that is written meanwhile may remain. After an error the keys that
         were deleted stay deleted; call it again to delete the rest. No result that `get_or_set` is
-        computing for this collection is stored.
+        computing for this collection is stored. A client's concurrent calls for the same range
+        share their work, and one of them counts the keys.
 
         Args:
             start: The first key, inclusive. None means no bound.
@@ -269,7 +279,11 @@ class AsyncCollection(AsyncCollectionAccess, AsyncClaims):
         """
         validation.consistency_level(consistency, w)
         listing = self.keys(start, end, prefix=prefix, consistency=consistency, timeout=timeout)
-        return await self._delete_all(self._invalidation(w, consistency), listing, timeout)
+        span = self._scan_request(pb.LIST_KEYS, None, prefix, (start, end), consistency=consistency)
+        scope = span.SerializeToString(), w
+        return await self._delete_in_turn(
+            scope, self._invalidation(w, consistency), listing, timeout
+        )
 
     async def clear(self, *, timeout: float | None = None) -> None:
         """Delete all entries, as `delete_range` does without bounds. This is not atomic.
@@ -295,7 +309,7 @@ class AsyncCollection(AsyncCollectionAccess, AsyncClaims):
         listing = self._listing(ScanPosition(request, limit=None, cursor=None), timeout, older)
         invalidation = self._invalidation(None, None)
         try:
-            await self._delete_all(invalidation, listing, timeout)
+            await self._delete_in_turn(began, invalidation, listing, timeout)
         except (Uncertain, PartialFailure) as error:
             if error.outcome != "uncertain":
                 raise
@@ -310,9 +324,32 @@ class AsyncCollection(AsyncCollectionAccess, AsyncClaims):
             self._name, marker.key, w, consistency=consistency, collection=marker.collection
         )
 
+    async def _delete_in_turn(
+        self, scope: Hashable, invalidation: Operation, listing: AsyncListing[bytes],
+        timeout: float | None,
+    ) -> int:  # fmt: skip
+        """Run `_delete_all`, unless a concurrent call with the same `scope` does its work."""
+        connection, began = self._connection, monotonic()
+        timeout_s = validation.timeout_seconds(timeout, connection.timeout_s)
+        name = id(connection), id(self._session), self._name, self._collection, scope, timeout_s
+        with closing(AsyncUpdateTurn(name)) as turn:
+            await turn.wait(math.inf, stall_s=connection.bounds.postponed_times * timeout_s)
+            if turn.is_covered:
+                return 0
+            if turn.has_failed_cover and monotonic() - began > timeout_s:
+                raise Overloaded(_NOT_BEGUN)
+            try:
+                deleted = await self._delete_all(turn, invalidation, listing, timeout)
+            except KVError:
+                turn.cover(has_succeeded=False)
+                raise
+            turn.cover(has_succeeded=True)
+            return deleted
+
     async def _delete_all(
-        self, invalidation: Operation, listing: AsyncListing[bytes], timeout: float | None
-    ) -> int:
+        self, turn: AsyncUpdateTurn, invalidation: Operation, listing: AsyncListing[bytes],
+        timeout: float | None,
+    ) -> int:  # fmt: skip
         """Run an invalidation, delete a listing's keys with its quorum, and return their number."""
         await self._connection.finish(invalidation, timeout, self._session)
         responses.require_answer(invalidation)
@@ -321,6 +358,7 @@ class AsyncCollection(AsyncCollectionAccess, AsyncClaims):
             while keys := await _next_batch(listing):
                 await self.delete_many(keys, w=w, consistency=level, timeout=timeout)
                 deleted += len(keys)
+                turn.note_progress()
         except KVError as error:
             if deleted:
                 error.outcome = "uncertain"

@@ -8,14 +8,18 @@ other key. It is distinct from a key of the same name outside the collection.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import math
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import closing
 from functools import partial
+from time import monotonic
 from typing import Any
 
 from kvclient._api.cache_miss import range_marker
 from kvclient._api.claims import Claims
 from kvclient._api.mixins import CollectionAccess
 from kvclient._api.typed import TypedKeys
+from kvclient._api.update_queue import UpdateTurn
 from kvclient._base.advice import refuse_lone_bound
 from kvclient._calls import responses, validation
 from kvclient._calls.batches import RANGE_DELETE_KEYS
@@ -26,9 +30,14 @@ from kvclient._calls.scan_position import ScanPosition, Watch
 from kvclient._calls.validation import Key
 from kvclient._routing.operation import Operation
 from kvclient._sessions.session import Session
-from kvclient.errors import KVError, PartialFailure, Uncertain, unrepeatable
+from kvclient.errors import KVError, Overloaded, PartialFailure, Uncertain, unrepeatable
 from kvclient.results import Claimed
 from kvproto import kv_pb2 as pb
+
+_NOT_BEGUN = (
+    "this call has waited for the client's other deletes of the same entries, which failed, and "
+    "has deleted nothing: call it again"
+)
 
 
 class Collection(CollectionAccess, Claims):
@@ -251,7 +260,8 @@ class Collection(CollectionAccess, Claims):
 
         This is not atomic. A key that is written meanwhile may remain. After an error the keys that
         were deleted stay deleted; call it again to delete the rest. No result that `get_or_set` is
-        computing for this collection is stored.
+        computing for this collection is stored. A client's concurrent calls for the same range
+        share their work, and one of them counts the keys.
 
         Args:
             start: The first key, inclusive. None means no bound.
@@ -270,7 +280,9 @@ class Collection(CollectionAccess, Claims):
         """
         validation.consistency_level(consistency, w)
         listing = self.keys(start, end, prefix=prefix, consistency=consistency, timeout=timeout)
-        return self._delete_all(self._invalidation(w, consistency), listing, timeout)
+        span = self._scan_request(pb.LIST_KEYS, None, prefix, (start, end), consistency=consistency)
+        scope = span.SerializeToString(), w
+        return self._delete_in_turn(scope, self._invalidation(w, consistency), listing, timeout)
 
     def clear(self, *, timeout: float | None = None) -> None:
         """Delete all entries, as `delete_range` does without bounds. This is not atomic.
@@ -296,7 +308,7 @@ class Collection(CollectionAccess, Claims):
         listing = self._listing(ScanPosition(request, limit=None, cursor=None), timeout, older)
         invalidation = self._invalidation(None, None)
         try:
-            self._delete_all(invalidation, listing, timeout)
+            self._delete_in_turn(began, invalidation, listing, timeout)
         except (Uncertain, PartialFailure) as error:
             if error.outcome != "uncertain":
                 raise
@@ -311,9 +323,32 @@ class Collection(CollectionAccess, Claims):
             self._name, marker.key, w, consistency=consistency, collection=marker.collection
         )
 
+    def _delete_in_turn(
+        self, scope: Hashable, invalidation: Operation, listing: Listing[bytes],
+        timeout: float | None,
+    ) -> int:  # fmt: skip
+        """Run `_delete_all`, unless a concurrent call with the same `scope` does its work."""
+        connection, began = self._connection, monotonic()
+        timeout_s = validation.timeout_seconds(timeout, connection.timeout_s)
+        name = id(connection), id(self._session), self._name, self._collection, scope, timeout_s
+        with closing(UpdateTurn(name)) as turn:
+            turn.wait(math.inf, stall_s=connection.bounds.postponed_times * timeout_s)
+            if turn.is_covered:
+                return 0
+            if turn.has_failed_cover and monotonic() - began > timeout_s:
+                raise Overloaded(_NOT_BEGUN)
+            try:
+                deleted = self._delete_all(turn, invalidation, listing, timeout)
+            except KVError:
+                turn.cover(has_succeeded=False)
+                raise
+            turn.cover(has_succeeded=True)
+            return deleted
+
     def _delete_all(
-        self, invalidation: Operation, listing: Listing[bytes], timeout: float | None
-    ) -> int:
+        self, turn: UpdateTurn, invalidation: Operation, listing: Listing[bytes],
+        timeout: float | None,
+    ) -> int:  # fmt: skip
         """Run an invalidation, delete a listing's keys with its quorum, and return their number."""
         self._connection.finish(invalidation, timeout, self._session)
         responses.require_answer(invalidation)
@@ -322,6 +357,7 @@ class Collection(CollectionAccess, Claims):
             while keys := _next_batch(listing):
                 self.delete_many(keys, w=w, consistency=level, timeout=timeout)
                 deleted += len(keys)
+                turn.note_progress()
         except KVError as error:
             if deleted:
                 error.outcome = "uncertain"
