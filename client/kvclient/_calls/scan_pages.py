@@ -14,19 +14,23 @@ from typing import TYPE_CHECKING, TypeVar
 
 from kvclient._routing.operation import ConnectionState
 from kvclient._routing.outages import QuorumLost, is_lasting
+from kvclient._transport.call_streams import CROWDED_OUT
 from kvclient._transport.codec import time_left_ms
 from kvclient._transport.topology_change import format_replies, with_node_ids
 from kvclient._transport.unary import first_answer
 from kvclient.errors import (
     InvalidRequest,
     KVError,
+    Overloaded,
     PermissionDenied,
+    Reply,
     Unauthenticated,
     Unavailable,
     UnknownKeyspace,
     with_reason,
 )
 from kvproto import kv_pb2 as pb
+from kvproto.formats.replica_answers import PENDING
 from kvproto.policy.node_versions import OLD_MEMBER
 from kvproto.transport.status import Code, Status, StreamEnded
 
@@ -148,12 +152,23 @@ async def _race_for_page(
         if isinstance(error, QuorumLost):
             raise
         replies = with_node_ids(cluster, error.replies)
-        raise Unavailable(
-            f"scan failed on every node: {format_replies(replies)}", replies=replies
-        ) from None
+        raise _failure(replies) from None
     if isinstance(answer, KVError):
         raise answer
     return answer
+
+
+def _failure(replies: tuple[Reply, ...]) -> KVError:
+    """Return the error of a page that no node has returned."""
+    answers = [each.answer for each in replies]
+    is_crowded_out = [each.endswith(CROWDED_OUT.details) for each in answers]
+    if any(is_crowded_out) and sum(is_crowded_out) + answers.count(PENDING) == len(answers):
+        text = "this client runs more scans than the nodes can serve in time: run fewer at once"
+        return Overloaded(text, replies=replies)
+    text = f"scan failed on every node: {format_replies(replies)}"
+    if PENDING in answers:
+        text += "; check `kvnode status`, run fewer scans at once, or pass a longer timeout"
+    return Unavailable(text, replies=replies)
 
 
 async def _in_token_range(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from typing import Generic, NamedTuple, TypeVar
 
@@ -10,6 +11,7 @@ from kvclient.errors import KVError, with_reason
 from kvproto import kv_pb2 as pb
 from kvproto.formats.reasons import Reason, decode_reason
 from kvproto.formats.replica_answers import UNREACHED
+from kvproto.policy.concurrency import CONCURRENT_PAGES
 from kvproto.transport.status import Code, StreamEnded
 
 ResponseT = TypeVar("ResponseT", bound=pb.ListResponse | pb.ChangesResponse | pb.CommandsResponse)
@@ -51,6 +53,8 @@ class Method(NamedTuple, Generic[ResponseT]):
 
     If a node is down or rejects the credentials, the calls have then certainly not run.
     """
+    window: int = sys.maxsize
+    """The most requests that a node reads before it responds. It could not drop further ones."""
 
 
 def _page_error(failure: pb.Failure) -> KVError | StreamEnded:
@@ -70,7 +74,9 @@ def _command_error(failure: pb.Failure) -> KVError:
     return with_reason(error, decode_reason(failure.reason))
 
 
-SCANS = Method("/kvnode.v1.KV/Lists", pb.ListResponse.FromString, _page_error)
+SCANS = Method(
+    "/kvnode.v1.KV/Lists", pb.ListResponse.FromString, _page_error, window=CONCURRENT_PAGES
+)
 FEEDS = Method(
     "/kvnode.v1.KV/ChangePages",
     pb.ChangesResponse.FromString,

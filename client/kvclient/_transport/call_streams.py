@@ -10,6 +10,7 @@ Invariants:
   received the request, and otherwise with a plain `StreamEnded`.
 - A call that is cancelled or times out is never sent afterwards. If it has been sent, it is
   cancelled at the node, provided that its method has a cancellation.
+- Requests beyond a method's `window` wait in the client, for at most half of their timeout.
 - A node whose stream has failed counts as failing until a new stream to it is ready.
 """
 
@@ -18,6 +19,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from typing import Generic
 
 from kvclient._transport.call_methods import Method, ResponseT
@@ -36,6 +38,7 @@ of this time, the stream is closed.
 _PROBE_S = 1.0
 """The least time between two attempts to reconnect to a failing node in the background."""
 _NODE_CLOSED = Status(Code.UNAVAILABLE, "the node closed the stream")
+CROWDED_OUT = Status(Code.ABORTED, "it is busy with other requests of this client")
 TIMED_OUT = Status(Code.DEADLINE_EXCEEDED, "timed out waiting for a response")
 
 
@@ -115,6 +118,8 @@ class CallStream(Generic[ResponseT]):
         self._waiting: dict[int, asyncio.Future[ResponseT | KVError]] = {}
         self._unsent: dict[int, bytes] = {}
         self._has_unsent = asyncio.Event()
+        self._free = method.window
+        """The number of requests that can be sent before the next response."""
         self._last_id = 0
         self._why = Status(Code.CANCELLED, "the client was closed")
         """The status with which the outstanding calls fail when the stream has ended."""
@@ -162,6 +167,8 @@ class CallStream(Generic[ResponseT]):
         timer = None
         if deadline is not None:
             timer = self._loop.call_at(deadline, self._fail, number, TIMED_OUT)
+        elif len(self._unsent) > self._free:
+            timer = self._loop.call_later(request.timeout_ms / 2_000, self._fail_if_unsent, number)
         answer.add_done_callback(partial(self._on_call_ended, number, timer))
         return answer
 
@@ -195,6 +202,10 @@ class CallStream(Generic[ResponseT]):
             del self._waiting[number]
             answer.set_exception(StreamEnded(*status))
 
+    def _fail_if_unsent(self, number: int) -> None:
+        if number in self._unsent:
+            self._fail(number, CROWDED_OUT)
+
     def _fail_all(self, _: object) -> None:
         for number in list(self._waiting):
             self._fail(number, self._why)
@@ -212,6 +223,9 @@ class CallStream(Generic[ResponseT]):
 
     def _on_response(self, data: bytes) -> None:
         self._on_message(response := self._method.parse(data))
+        self._free += 1
+        if self._unsent:
+            self._has_unsent.set()
         if _is_closing(response):
             self._leave()
         elif (answer := self._waiting.pop(response.id, None)) is not None and not answer.done():
@@ -265,8 +279,9 @@ class CallStream(Generic[ResponseT]):
                 self._has_unsent.clear()
                 if not stream.is_writable:
                     await stream.write()  # Requests count as sent only if the stream is still open.
-                requests, self._unsent = self._unsent, {}
-                await stream.write(*requests.values())
+                numbers = [*islice(self._unsent, min(self._free, len(self._unsent)))]
+                self._free -= len(numbers)
+                await stream.write(*map(self._unsent.pop, numbers))
 
 
 def _is_closing(response: object) -> bool:

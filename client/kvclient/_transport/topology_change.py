@@ -38,7 +38,7 @@ from kvclient.errors import (
 )
 from kvproto import kv_pb2 as pb
 from kvproto.formats.reasons import Reason
-from kvproto.formats.replica_answers import UNREACHED
+from kvproto.formats.replica_answers import PENDING, UNREACHED
 from kvproto.transport.status import Code, Status, StreamEnded, Unanswered
 from kvproto.transport.tls import basic
 
@@ -169,7 +169,10 @@ def with_node_ids(cluster: ClusterConnection, replies: tuple[Reply, ...]) -> tup
 
 def format_replies(replies: tuple[Reply, ...]) -> str:
     """Format the nodes' replies as one line of an error message."""
-    return "; ".join(f"{reply.node}: {reply.answer}" for reply in replies)
+    return "; ".join(
+        f"{each.node}: {'no response in time' if each.answer == PENDING else each.answer}"
+        for each in replies
+    )
 
 
 class _ChangeAttempts:

@@ -27,8 +27,7 @@ from kvnode.runtime.clock import now_us
 from kvnode.runtime.grpc_wire import OTHER_CLUSTER
 from kvproto import kv_pb2
 from kvproto.formats.traces import extract
-
-CONCURRENT_PAGES = 32
+from kvproto.policy.concurrency import CONCURRENT_PAGES
 
 
 class _PendingPage(NamedTuple):

@@ -16,6 +16,8 @@ INITIAL_LIMIT = 32
 """Latency alone never lowers the limit below this."""
 FEW = 4
 """An overloaded node still queues this many operations of each client, which never sends fewer."""
+CONCURRENT_PAGES = 32
+"""The most scan pages of one stream that a node works on. A client holds further ones back."""
 _GROWTH = 4.0
 """The largest factor by which one round trip raises the limit."""
 _VALID_S = 5.0
