@@ -327,7 +327,13 @@ def hit_rates(arguments: argparse.Namespace) -> int:
 
 
 def under_overload(arguments: argparse.Namespace) -> int:
-    """Print the outcomes of puts on throttled nodes, for each number of writers."""
+    """Print the outcomes of calls on throttled nodes or on a busy key, by number of callers."""
+    if arguments.case == "busy-key":
+        busy = overload.busy_key(
+            arguments.callers, clients=arguments.clients, seconds=arguments.seconds,
+            rounds=arguments.rounds, parent=arguments.dir,
+        )  # fmt: skip
+        return _show_rows("busy-key", arguments, busy)
     rows = overload.measure(
         arguments.run_ms, arguments.writers, clients=arguments.clients, seconds=arguments.seconds,
         parent=arguments.dir,

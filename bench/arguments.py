@@ -281,6 +281,16 @@ def _add_redis_clients(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_overload(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("case", nargs="?", choices=["throttled", "busy-key"], default="throttled")
+    parser.add_argument(
+        "--callers",
+        type=_positive,
+        nargs="+",
+        default=[4, 600],
+        metavar="N",
+        help="of the busy key",
+    )
+    parser.add_argument("--rounds", type=_positive, default=3, metavar="N", help="of the busy key")
     parser.add_argument("--run-ms", type=_duration, default=10.0, help="of every 100 ms")
     parser.add_argument("--writers", type=_positive, nargs="+", default=[200, 4_000], metavar="N")
     parser.add_argument("--clients", type=_positive, default=1, metavar="N")
@@ -561,7 +571,7 @@ _COMMANDS: Mapping[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] =
     "shop": ("run a shop's requests while a node fails, beside Sentinel", _add_shop),
     "feed": ("measure the cost, throughput and delay of the change feed", _add_feed),
     "cache": ("compare the hit rate of eviction with that of Redis", _add_cache),
-    "overload": ("measure puts on nodes with a CPU quota", _add_overload),
+    "overload": ("measure nodes with a CPU quota, or a busy key", _add_overload),
     "sick": ("compare the latency with a sick node and with a dead one", _add_sick),
     "regions": ("measure two regions, without and with a delay between them", _add_regions),
     "resp": ("measure redis-benchmark on kvnode, beside kvclient and Redis", _add_resp),

@@ -1,6 +1,8 @@
-"""Measures puts on three nodes that may run for only a part of every 100 ms, as under a CPU quota.
+"""Measures three nodes that get more calls than they can serve.
 
-A quiet client holds locks meanwhile, and counts those that it loses.
+- `throttled`: puts on nodes that may run for only a part of every 100 ms, as under a CPU quota. A
+  quiet client holds locks meanwhile, and counts those that it loses.
+- `busy-key`: increments of one sorted set, which the nodes run one at a time.
 """
 
 from __future__ import annotations
@@ -8,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import statistics
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -96,6 +99,57 @@ async def _burst(
             "writers": writers, "puts/s": round(rate), "not applied": counts["not applied"],
             "uncertain": counts["uncertain"], "locks lost": (await holding).count(False),
         }  # fmt: skip
+
+
+async def _increment(
+    db: kvclient.AsyncClient, key: bytes, member: str, counts: Counter[str]
+) -> None:
+    while True:
+        try:
+            await db.sorted_set(key).incr(member, 1)
+            counts["acknowledged"] += 1
+        except kvclient.KVError as error:
+            counts[type(error).__name__] += 1
+            await asyncio.sleep(_PERIOD_S)
+
+
+async def _crowd(
+    where: str, callers: int, clients: int, seconds: float
+) -> tuple[Counter[str], float]:
+    """Return the outcomes of some callers, and how long a write takes once they have left."""
+    key, counts = os.urandom(8), Counter[str]()
+    async with AsyncExitStack() as stack:
+        quiet, *busy = [
+            await stack.enter_async_context(kvclient.AsyncClient(where)) for _ in range(1 + clients)
+        ]
+        calls = (_increment(busy[at % clients], key, str(at % 50), counts) for at in range(callers))
+        with suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.gather(*calls), seconds)
+        left_at = time.monotonic()
+        await quiet.sorted_set(key).incr("last", 1, timeout=300)
+        return counts, time.monotonic() - left_at
+
+
+def busy_key(
+    callers: Sequence[int], *, clients: int, seconds: float, rounds: int, parent: Path | None
+) -> list[dict[str, float]]:
+    """Return a row for each number of concurrent callers, who share `clients` clients."""
+    with cluster.started(Wanted(nodes=3, parent=parent)) as target:
+        runs = [
+            [uvloop.run(_crowd(target.where, count, clients, seconds)) for count in callers]
+            for _ in range(rounds)
+        ]
+    rows: list[dict[str, float]] = []
+    for count, own in zip(callers, zip(*runs, strict=True), strict=True):
+        total = sum((counts for counts, _ in own), Counter[str]())
+        del total["acknowledged"]
+        rate = statistics.median(counts["acknowledged"] for counts, _ in own) / seconds
+        rows.append({
+            "callers": count, "increments/s": round(rate), "Overloaded": total.pop("Overloaded", 0),
+            "Uncertain": total.pop("Uncertain", 0), "other errors": total.total(),
+            "usable after s": round(max(usable_s for _, usable_s in own), 2),
+        })  # fmt: skip
+    return rows
 
 
 def measure(

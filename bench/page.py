@@ -386,6 +386,17 @@ def _hit_rates(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     return [*lines, *_markdown_tables([report.tabulated(document["rows"])])], []
 
 
+def _busy_key(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    about = (
+        "`python -m bench overload busy-key`: asyncio callers increment 50 members of one sorted\n"
+        "set, with a timeout of 5 s, and pause for 0.1 s after an error. The errors are those of\n"
+        "all rounds. Each run ends by cancelling the callers. The last column is the longest time\n"
+        "that another client's increment has then taken.\n"
+    )
+    lines = [_heading("A busy typed key"), about]
+    return [*lines, *_markdown_tables([report.tabulated(document["rows"])])], []
+
+
 def _redis_clients(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     about = (
         "Each library has {callers} callers, which write a key, read it and pause for {pause_ms} "
@@ -512,6 +523,7 @@ _SECTIONS = {
     "shop": _shop,
     "feed": _feed,
     "cache": _hit_rates,
+    "busy-key": _busy_key,
     "redis-clients": _redis_clients,
     "job-libraries": _job_libraries,
     "job-backlogs": _job_backlogs,

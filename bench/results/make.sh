@@ -111,6 +111,7 @@ step shop shop -- --callers 4 --processes 2 --seconds 1 --faults none kill
 step many run "${load[@]}" --workload put-many,get-many --in-flight 1 -- "${short[@]}"
 step failover failover --systems kvnode,etcd --rate 200 --seconds 10 --kill-after 2 --rounds 3 -- --seconds 2 --kill-after 1 --rounds 1
 step sick sick --systems kvnode,etcd -- --only frozen --seconds 0.5
+step busy-key overload busy-key --seconds 10 --rounds 5 -- --callers 4 --seconds 0.2 --rounds 1
 step scale-out scale-out --seconds 2.5 -- --sizes 6 --seconds 0.3 --rounds 1
 step saturation saturation --seconds 4 --rounds 3 -- --sizes 6 --seconds 0.3 --rounds 1
 step bulk bulk join refill --keys 200000 --rate 200 -- --keys 1000
