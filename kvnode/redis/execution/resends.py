@@ -44,7 +44,7 @@ class ResendGuard:
         self, commands: Iterable[Command | None], replies: list[Reply], *, is_last: bool
     ) -> list[Reply]:
         """Return the replies to send for a wave. Unless it `is_last`, a later wave may write."""
-        has_errors = CommandError in map(type, replies)
+        has_errors = any(isinstance(each, CommandError) for each in replies)
         has_written, self._has_written = self._has_written, False
         if is_last and not has_errors:
             return replies
