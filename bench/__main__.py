@@ -333,7 +333,7 @@ def under_overload(arguments: argparse.Namespace) -> int:
             arguments.callers, clients=arguments.clients, seconds=arguments.seconds,
             rounds=arguments.rounds, parent=arguments.dir,
         )  # fmt: skip
-        return _show_rows("busy-key", arguments, busy)
+        return _show_rows("overload", arguments, busy)
     rows = overload.measure(
         arguments.run_ms, arguments.writers, clients=arguments.clients, seconds=arguments.seconds,
         parent=arguments.dir,

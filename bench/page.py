@@ -387,6 +387,8 @@ def _hit_rates(name: str, document: Document) -> tuple[list[str], list[Plot]]:
 
 
 def _busy_key(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    if document["settings"].get("case") != "busy-key":
+        raise BenchError(f"{name}: the page shows only the results of `overload busy-key`")
     about = (
         "`python -m bench overload busy-key`: asyncio callers increment 50 members of one sorted\n"
         "set, with a timeout of 5 s, and pause for 0.1 s after an error. The errors are those of\n"
@@ -523,7 +525,7 @@ _SECTIONS = {
     "shop": _shop,
     "feed": _feed,
     "cache": _hit_rates,
-    "busy-key": _busy_key,
+    "overload": _busy_key,
     "redis-clients": _redis_clients,
     "job-libraries": _job_libraries,
     "job-backlogs": _job_backlogs,

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -20,6 +21,7 @@ from bench import (
     failover,
     headlines,
     isolation,
+    overload,
     page,
     regions,
     report,
@@ -202,6 +204,15 @@ def test_joins_and_refills_become_a_section(
 def test_reclaimed_space_becomes_a_section(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(space, "removals", lambda *_: [{"removal": "delete", "MB after": 3}])
     assert "| delete | 3 |" in page_of(["space"], tmp_path)
+
+
+def test_a_busy_key_becomes_a_section(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def crowd(*_: object) -> tuple[Counter[str], float]:
+        return Counter(acknowledged=150, Overloaded=2, Timeout=1), 0.5
+
+    monkeypatch.setattr(overload, "_crowd", crowd)
+    monkeypatch.setattr(overload.cluster, "started", lambda _: nullcontext(Mock()))
+    assert "| 600 | 10 | 6 | 0 | 3 | 0.5 |" in page_of(["overload", "busy-key"], tmp_path)
 
 
 def test_hit_rates_become_a_section(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
