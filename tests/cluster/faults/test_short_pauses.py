@@ -1,5 +1,6 @@
 """After a pause, a node completes the calls whose callers still wait."""
 
+import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -15,7 +16,7 @@ import pytest
 from kvclient.testing import Cluster
 from kvproto import kv_pb2 as pb
 from kvproto.kv_pb2_grpc import KVStub
-from tests.support.clients.resp import RespClient
+from tests.support.clients.resp import RespClient, packed
 from tests.support.processes.nodes import until
 
 pytestmark = pytest.mark.slow
@@ -61,6 +62,18 @@ def test_waiting_redis_clients_get_their_replies(cluster, db):
         db.list("awaited").append(b"job")
         assert popping.result() == [b"awaited", b"job"]
     assert db.get("large") == large
+
+
+def test_a_write_that_a_redis_client_gives_up_during_a_short_pause_is_dropped(cluster, db):
+    address = cluster.node("n1").address
+    with RespClient(address) as leaving, RespClient(address) as staying:
+        assert leaving("PING") == staying("PING") == b"PONG"
+        with paused(cluster, "n1", 0.5):
+            leaving.socket.sendall(packed("SET", "given up", "old"))
+            leaving.socket.shutdown(socket.SHUT_WR)
+            staying.socket.sendall(packed("SET", "awaited set", "v"))
+        assert (leaving.receive().code, staying.receive()) == ("TRYAGAIN", b"OK")
+    assert db.get_many(["given up", "awaited set"]) == [None, b"v"]
 
 
 def test_only_the_unary_calls_that_have_timed_out_are_dropped(cluster, db):

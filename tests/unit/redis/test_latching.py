@@ -68,7 +68,7 @@ async def test_equal_waiting_commands_take_one_turn_and_later_ones_wait_for_the_
         turns.append(turn)
         for place in turn:
             latches.release(holds.pop(place))
-    assert turns == [[0, 3], [1, 4], [2], [5], [7]]
+    assert turns == [[0, 3], [1, 4], [2], [7], [5]]
     assert latches.table.is_empty
 
 
@@ -142,7 +142,7 @@ async def test_script_that_has_stored_a_write_never_goes_on_without_a_latch(site
 
 
 async def test_undeclared_key_is_granted_before_a_command_that_waits_for_the_script(site):
-    held = hold(site, "DEL declared")
+    held = hold(site, "SET declared 1")
     source = "redis.call('del', KEYS[1]) return redis.call('incr', 'k')"
     script = await start(site, ("EVAL", source, 1, "declared"))
     reader = await start(site, "MGET declared k")

@@ -18,10 +18,12 @@ class Times:
         self.busy = 5.0
         self.waited = 3.0
         self.away: list[float] = []
+        self.stalls: list[float] = []
         self.was_away = asyncio.Event()
         self.watchdog = Watchdog(
             self._on_away,
             away_s=1.0,
+            on_stalled=lambda: self.stalls.append(self.now),
             now=lambda: self.now,
             busy=lambda: self.busy,
             waited=lambda: self.waited,
@@ -72,7 +74,23 @@ def test_short_pauses_do_not_accumulate() -> None:
     times = Times()
     for _ in range(20):
         times.beat_after(PERIOD_S, busy=0.0)
-    assert times.away == []
+    assert times.away == times.stalls == []
+
+
+@pytest.mark.parametrize("busy", [0.0, 0.5])
+def test_short_stall_is_reported_before_any_input_is_read_but_is_no_pause(busy: float) -> None:
+    times = Times()
+    times.now, times.busy = times.now + 0.5, times.busy + busy
+    assert times.watchdog.check() == 0
+    assert (times.stalls, times.away) == ([times.now], [])
+
+
+def test_late_tick_of_a_process_that_has_been_reading_input_is_no_stall() -> None:
+    times = Times()
+    times.now += 0.19
+    times.watchdog.check()
+    times.beat_after(0.19, busy=0.19)
+    assert times.stalls == []
 
 
 def test_watchdog_is_not_alive_after_a_long_time_without_a_beat() -> None:

@@ -5,10 +5,13 @@ collection.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
+from itertools import count
 
 import pytest
 
 import kvclient
+from kvclient._api import async_collection
 from kvproto import kv_pb2 as pb
 from tests.support.fakes.cluster import FakeCluster
 
@@ -60,3 +63,26 @@ def test_the_key_length_limit_covers_the_collection_name_and_the_key(db: kvclien
     for wrong in ("", b"r" * 4_097):
         with pytest.raises(kvclient.InvalidRequest, match="1 to 4,096 bytes"):
             db.collection(wrong)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_concurrent_clears_share_the_first_pass_that_begins_after_them(monkeypatch, fails) -> None:
+    passes: list[None] = []
+
+    async def delete_all(*_: object) -> int:
+        passes.append(None)
+        await asyncio.sleep(0)
+        if fails:
+            raise kvclient.Unavailable("no quorum")
+        return 1
+
+    async def main() -> list[object]:
+        room = kvclient.AsyncClient("127.0.0.1:1").collection("room")  # It never connects.
+        monkeypatch.setattr(type(room), "_delete_all", delete_all)
+        calls = [room.clear() for _ in range(40)]
+        return await asyncio.gather(*calls, room.delete_range("a", "b"), return_exceptions=True)
+
+    monkeypatch.setattr(async_collection, "monotonic", count(step=3_600).__next__)
+    outcomes = Counter(type(each).__name__ for each in asyncio.run(main()))
+    expected = {"Unavailable": 3, "Overloaded": 38} if fails else {"NoneType": 40, "int": 1}
+    assert (len(passes), outcomes) == (3, expected)

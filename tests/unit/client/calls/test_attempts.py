@@ -60,6 +60,15 @@ def test_a_push_is_not_repeated_once_the_tombstone_of_its_item_may_be_gone():
     assert (type(error), seconds < kvclient.Bounds().skew_ms / 1_000) == (kvclient.Uncertain, True)
 
 
+@pytest.mark.parametrize(("run_s", "retries"), [(4, 0), (0.1, 1)])
+def test_an_overloaded_call_is_repeated_only_if_another_refusal_would_come_in_time(run_s, retries):
+    busy = pb.CommandReply(error=pb.CommandError(code="TRYAGAIN", cause=pb.OVERLOADED))
+    _, other = nodes = Node([busy], run_s=run_s), Node(ONE)
+    result, _ = run(nodes, "ZINCRBY k 1 a", timeout_s=5)
+    assert len(other.requests) == retries
+    assert result == 1 if retries else isinstance(result, kvclient.Overloaded)
+
+
 def test_a_read_leaves_a_frozen_node_within_a_second_and_later_calls_avoid_it():
     async def test(connection):
         return [await connection.run("HLEN k") for _ in range(50)]

@@ -64,6 +64,25 @@ def test_concurrent_requests_share_one_write_and_a_cancelled_one_is_not_sent(con
     asyncio.run(test())
 
 
+def test_pages_that_a_node_would_not_read_wait_in_the_client_and_can_be_dropped(connection):
+    async def test():
+        stream = CallStreams(SCANS, None, OpenGate(None)).stream_to("node:1")
+        timeouts_ms = [3_600_000] * (SCANS.window + 3) + [2]
+        *calls, impatient = (stream.call(pb.ListRequest(timeout_ms=x)) for x in timeouts_ms)
+        assert len(await connection.writes.get()) == SCANS.window
+        with pytest.raises(StreamEnded, match="busy with other requests"):
+            await impatient
+        for each in calls[:-2]:
+            each.cancel()
+        await asyncio.sleep(0)
+        connection.respond(id=1)
+        assert [each.id for each in await connection.writes.get()] == [SCANS.window + 2]
+        for each in calls:
+            each.cancel()
+
+    asyncio.run(test())
+
+
 def test_final_error_is_returned_and_any_other_failure_is_raised(connection):
     async def test():
         stream = CallStreams(SCANS, None, OpenGate(None)).stream_to("node:1")
