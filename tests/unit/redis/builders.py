@@ -8,6 +8,7 @@ from typing import Any, Self, cast
 
 from argon2 import PasswordHasher
 
+from kvnode.core.requests.latches import key_lines
 from kvnode.core.requests.latches.table import LatchTable
 from kvnode.core.ring.rights import User
 from kvnode.core.ring.topology import Topology
@@ -180,6 +181,7 @@ def hold(site, line, keyspace="default"):
 def lose_latches(monkeypatch) -> None:
     """Let commands overlap from now on, as those of different nodes do after a latch is lost."""
     monkeypatch.setattr(LatchTable, "_is_grantable", lambda self, request: True)
+    monkeypatch.setattr(key_lines, "_turns_of", lambda latch: 1 << 32)
 
 
 def on_a_node(test: Callable[[RedisSite], Awaitable[None]], *arguments: Any, **limits: Any) -> None:

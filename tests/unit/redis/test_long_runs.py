@@ -100,7 +100,7 @@ async def test_an_item_is_in_one_place_after_the_client_of_its_script_has_given_
     delay(monkeypatch, scripts, "run_alone", 0.05)
     monkeypatch.setattr(runs, "LONG_SCRIPT_MS", 60_000)
     caller.send(packed("EVAL", f"local item = redis.call('lpop', 'k') {use} return item", 0))
-    await until(lambda: site.redis.host.workers.busy)
+    await until(lambda: site.node.latches.holds)
     caller.close()
     await until(lambda: site.redis.is_idle)
     assert await redis.pipeline("LRANGE k 0 -1", "SMEMBERS s") == left
