@@ -108,7 +108,7 @@ async def test_an_item_is_in_one_place_after_the_client_of_its_script_has_given_
 
 @pytest.mark.site(max_skew_ms=1_000, timeout_ms=500)
 async def test_a_long_push_is_not_refused_as_late(site, monkeypatch):
-    delay(monkeypatch, HomeList, "add", 0.2)
+    delay(monkeypatch, HomeList, "create", 0.2)
     redis, items = site.connect(), [b"%d" % each for each in range(2_500)]
     assert await redis("RPUSH", "k", *items) == len(items)
     assert await redis("LRANGE", "k", 0, -1) == items

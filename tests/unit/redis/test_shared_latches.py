@@ -39,13 +39,13 @@ def test_only_one_of_two_elements_with_the_same_register_changes_a_hyperloglog()
 
 
 def test_a_push_that_overtakes_another_returns_the_position_of_its_item(monkeypatch) -> None:
-    add, has_begun, may_end = HomeList.add, asyncio.Event(), asyncio.Event()
+    create, has_begun, may_end = HomeList.create, asyncio.Event(), asyncio.Event()
 
-    def delayed(self, items, **options):
-        if b"slow" in items.values():
+    def delayed(self):
+        if not has_begun.is_set():
             has_begun.set()
             yield from wait(may_end.wait())
-        yield from add(self, items, **options)
+        yield from create(self)
 
     async def test(site) -> None:
         slow, client = asyncio.create_task(site.connect()("RPUSH k slow")), site.connect()
@@ -55,5 +55,5 @@ def test_a_push_that_overtakes_another_returns_the_position_of_its_item(monkeypa
         assert await slow == 1
         assert await client("LRANGE k 0 -1") == [b"slow", b"fast"]
 
-    monkeypatch.setattr(HomeList, "add", delayed)
+    monkeypatch.setattr(HomeList, "create", delayed)
     on_a_node(test)
