@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -53,6 +54,12 @@ _TRANSIENT = (errors.Unavailable, errors.Timeout, errors.Overloaded, Uncertain)
 _LOCAL = (errors.StorageFull, errors.CorruptData)
 """The errors that another node may not have, but that waiting does not remove."""
 _FINAL = (Reason.RECEIPT_LOST, Reason.DATA_LOST)
+_CROWDED = (
+    "other calls of this client kept the key busy, and this one was not sent: retry after a pause, "
+    "use fewer concurrent callers, or spread the load over several keys"
+)
+_LINE_SHARE = 0.8
+"""The share of its timeout for which a call waits in the client for its turn at its key."""
 _NODE_SHARE = 0.9
 """The share of the time left in which the node may begin commands, so that it can still reply."""
 _ALLOWANCE_MAX_S = 3.0
@@ -170,9 +177,30 @@ class Pipeline:
         self._has_begun = True
         if self._replies is not None:
             return self._replies
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        if self.is_blocking or self._attempts or self._is_withdrawn or not self._commands:
+            return await self._run(cluster, deadline)
+        lines, turn = cluster.commands.lines, asyncio.Event()
+        name = self.request.keyspace, self._key, self._commands[0][0]
+        has_turn = lines.join(name, turn)
+        try:
+            if not has_turn:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_LINE_SHARE * timeout_s):
+                        has_turn = await turn.wait()
+            if has_turn:
+                return await self._run(cluster, deadline)
+            self._best = [errors.Overloaded(_CROWDED) for _ in self.is_read]
+            return self._results(cluster)
+        finally:
+            if (following := lines.leave(name, turn, gives_up=not has_turn)) is not None:
+                following.set()
+
+    async def _run(self, cluster: ClusterConnection, deadline: float) -> list[Any]:
         loop, clock = asyncio.get_running_loop(), cluster.engine.clock
         began, rounds = loop.time(), 0
-        deadline, now_ms = began + timeout_s, clock.wall_ms(began)
+        now_ms = clock.wall_ms(began)
         self._began_ms = self._began_ms or now_ms
         if too_late := too_late_to_resolve(now_ms - self._began_ms, clock.max_skew_ms):
             return [too_late for _ in self.is_read]

@@ -24,6 +24,7 @@ from kvclient.errors import KVError
 from kvproto import kv_pb2 as pb
 from kvproto.formats.timestamps import LOGICAL_BITS
 from kvproto.policy.command_retries import READS, is_idempotent
+from kvproto.policy.key_lines import KeyLines
 from kvproto.transport.status import StreamEnded
 from kvproto.transport.tls import TLS
 
@@ -68,6 +69,8 @@ class CommandAttempts:
         self._cluster, self._loop = cluster, asyncio.get_running_loop()
         self._clock = cluster.engine.clock
         self.streams = CommandStreams(cluster.engine, cluster.tls, cluster.versions, self.give_back)
+        self.lines: KeyLines[tuple[str, bytes, bytes], asyncio.Event] = KeyLines()
+        """By keyspace, key and command, the calls in flight and those that wait for a turn."""
         self._abandoned: dict[tuple[str, bytes], End] = {}
         """By keyspace and key, the end of the abandoned attempts, until it has passed."""
         self._received: dict[tuple[CommandStream, str, bytes], list[pb.PopClaims]] = {}

@@ -8,7 +8,6 @@ from typing import Any, Self, cast
 
 from argon2 import PasswordHasher
 
-from kvnode.core.requests.latches import key_lines
 from kvnode.core.requests.latches.table import LatchTable
 from kvnode.core.ring.rights import User
 from kvnode.core.ring.topology import Topology
@@ -23,6 +22,7 @@ from kvnode.runtime.access.principals import ANYBODY
 from kvnode.runtime.access.unauthenticated import Unauthenticated
 from kvnode.runtime.clients.requests import Caller, Request
 from kvnode.runtime.topology_codec import encode_topology
+from kvproto.policy.key_lines import KeyLines
 from tests.support.clients.resp import INCOMPLETE, Error, as_arguments, packed, reply_reader
 from tests.unit.runtime.builders import ALONE, Site, auto_sync, run
 
@@ -181,7 +181,8 @@ def hold(site, line, keyspace="default"):
 def lose_latches(monkeypatch) -> None:
     """Let commands overlap from now on, as those of different nodes do after a latch is lost."""
     monkeypatch.setattr(LatchTable, "_is_grantable", lambda self, request: True)
-    monkeypatch.setattr(key_lines, "_turns_of", lambda latch: 1 << 32)
+    monkeypatch.setattr(KeyLines, "join", lambda *_: True)
+    monkeypatch.setattr(KeyLines, "leave", lambda *_, **__: None)
 
 
 def on_a_node(test: Callable[[RedisSite], Awaitable[None]], *arguments: Any, **limits: Any) -> None:

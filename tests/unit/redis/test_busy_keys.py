@@ -2,8 +2,8 @@
 
 import pytest
 
-from kvnode.core.requests.latches.key_lines import NEWEST_FIRST_ROUNDS, SHARED_TURNS
 from kvproto import kv_pb2 as pb
+from kvproto.policy.key_lines import NEWEST_FIRST_ROUNDS, SHARED_TURNS
 from tests.support.clients.resp import as_arguments, packed
 from tests.unit.redis.builders import hold
 from tests.unit.redis.grpc_streams import talking

@@ -22,19 +22,21 @@ from enum import Enum, auto
 from typing import Protocol, TypeAlias
 
 from kvnode.core.base.leaf_match import PREFIX_SHIFT, LeafMatch
-from kvnode.core.requests.latches.key_lines import KeyLines, Latch
 from kvnode.core.requests.latches.quorums import LatchQuorum, choose_quorum
-from kvnode.core.requests.latches.table import LatchRequest, LatchTable, Modes
+from kvnode.core.requests.latches.table import EXCLUSIVE, LatchRequest, LatchTable, Modes
 from kvnode.core.requests.quorum.own_copy import OwnCopy
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.ring.topology import Topology
 from kvproto.formats.token import TOKEN_BITS
+from kvproto.policy.key_lines import SHARED_TURNS, KeyLines
 
 PART_LATCHES_MAX = 4_096
 """The most latches in one request. More are divided into parts in the order of their names."""
 _COMPARED_MAX = 1_024
 """A hold with more latches than this compares no leaves."""
 
+Latch: TypeAlias = tuple[int, int]
+"""A latch's name and mode."""
 Wanted: TypeAlias = dict[str, Modes]
 """Latches by keyspace. The top bits of a latch's name are those of its key's token."""
 
@@ -138,7 +140,7 @@ class Latches:
         self._slow_peers: frozenset[int] = frozenset()
         self._unanswered: dict[int, tuple[Hold, LatchRequest]] = {}
         self._quorums: dict[tuple[str, int], LatchQuorum] = {}
-        self._lines: KeyLines[Hold] = KeyLines()
+        self._lines: KeyLines[Latch, Hold] = KeyLines(_turns_of)
         self._last_id = 0
         self.refresh()
 
@@ -453,3 +455,7 @@ def _in_order(by_node: dict[int, Modes]) -> list[_Part]:
         for at in range(0, len(items), PART_LATCHES_MAX):
             parts.append((node, dict(items[at : at + PART_LATCHES_MAX]), at > 0))  # noqa: PERF401
     return parts
+
+
+def _turns_of(latch: Latch) -> int:
+    return 1 if latch[1] == EXCLUSIVE else SHARED_TURNS

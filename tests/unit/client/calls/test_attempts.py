@@ -8,6 +8,7 @@ import pytest
 import kvclient
 from kvproto import kv_pb2 as pb
 from kvproto.formats.timestamps import ms_of_hlc
+from kvproto.policy.key_lines import SHARED_TURNS
 from tests.support.fakes.command_nodes import DIES, FREEZES, Node, on_nodes
 
 ONE = [pb.CommandReply(integer=1)]
@@ -67,6 +68,19 @@ def test_an_overloaded_call_is_repeated_only_if_another_refusal_would_come_in_ti
     result, _ = run(nodes, "ZINCRBY k 1 a", timeout_s=5)
     assert len(other.requests) == retries
     assert result == 1 if retries else isinstance(result, kvclient.Overloaded)
+
+
+def test_the_calls_that_a_busy_key_cannot_serve_in_time_are_never_sent():
+    async def test(connection):
+        calls = [connection.run(f"RPUSH k {n}", timeout_s=5) for n in range(10 * SHARED_TURNS)]
+        others = connection.run("LLEN k", timeout_s=1), connection.run("RPUSH x a", timeout_s=1)
+        return await asyncio.gather(*calls, *others)
+
+    node = Node(ONE, run_s=0.45)
+    results, _ = on_nodes([node], test)
+    refused = [result for (result,) in results if result != 1]
+    assert {(type(x), x.outcome) for x in refused} == {(kvclient.Overloaded, "not applied")}
+    assert len(node.requests) == len(results) - len(refused) == 9 * SHARED_TURNS + 2
 
 
 def test_a_read_leaves_a_frozen_node_within_a_second_and_later_calls_avoid_it():
