@@ -29,7 +29,6 @@ from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.arguments import integer, syntax_error
 from kvnode.redis.protocol.replies import NULL_ARRAY, CommandError, Reply, WrongArity
 from kvnode.redis.state.session import Session
-from kvnode.redis.state.terms import REMOVALS_PER_REQUEST
 from kvnode.redis.typed.member_writes import (
     STORE_DIFFERENCES,
     STORED_MEMBERS_MAX,
@@ -252,12 +251,9 @@ def _remove(session: Session, arguments: list[bytes], parser: Parser) -> Steps[R
 
     def remove() -> Steps[Reply]:
         yield from reader.open()
-        selection, rest = (yield from find(reader)), session.terms.rest
-        if rest is not None:
-            selection = selection._replace(limit=REMOVALS_PER_REQUEST)
-        removed = yield from writes.remove_selected(reader, selection)
-        if rest is not None:
-            rest.arguments = arguments[2:] if removed == selection.limit else ()
+        removed = yield from writes.remove_selected(reader, (yield from find(reader)))
+        if (rest := session.terms.rest) is not None and rest.arguments:
+            rest.arguments = rest.arguments[0], arguments[3]
         return removed
 
     return for_writer(session, arguments[1:2], remove())

@@ -18,6 +18,7 @@ from kvnode.core.typed_keys import KeyType
 from kvnode.redis.procedures.steps import Steps, as_node, write_all
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
+from kvnode.redis.state.terms import REMOVALS_PER_REQUEST
 from kvnode.redis.typed.blocking import announce
 from kvnode.redis.typed.keys import MEMBERS_PER_STEP, Attempts, Member, TypedKey
 from kvnode.redis.typed.member_writes import after_write, in_groups
@@ -135,6 +136,8 @@ def _shown_score(value: bytes) -> bytes:
 def remove_selected(reader: IndexReader, selection: Selection) -> Steps[int]:
     """Remove any number of members with plain writes, and return that number.
 
+    If the client can send the rest of a range of scores, this removes only its first part.
+
     Args:
         reader: Opened for writing.
         selection: The members.
@@ -143,8 +146,9 @@ def remove_selected(reader: IndexReader, selection: Selection) -> Steps[int]:
         CommandError: A request failed.
     """
     session, name, interval = reader.key.session, reader.key.key, selection.interval
-
     removed, limit, attempt = 0, 0, session.terms.attempt
+    if (later := session.terms.rest) is not None:
+        selection = selection._replace(limit=REMOVALS_PER_REQUEST)
 
     def remove_some(reader: IndexReader, rest: Selection) -> Steps[list[Scored]]:
         nonlocal removed, limit
@@ -174,7 +178,11 @@ def remove_selected(reader: IndexReader, selection: Selection) -> Steps[int]:
             left = selection.limit and selection.limit - removed
             found = yield from remove_some(reader, Selection(interval.after(last), 0, left))
         last = found[-1] if found else last
-    yield from after_removal(reader.key, removed, last.entry, is_from_top=interval.is_reverse)
+    if later is not None and removed == selection.limit:
+        later.arguments = [repr(last.score).encode()]
+        yield from reader.key.after_removal()  # Narrowing would pass over all earlier parts.
+    else:
+        yield from after_removal(reader.key, removed, last.entry, is_from_top=interval.is_reverse)
     return removed
 
 

@@ -6,8 +6,8 @@ import pytest
 
 from kvclient._calls.commands import decoded
 from kvnode.core.requests.scan import slices
-from kvnode.redis.commands.sorted_sets import ranges
 from kvnode.redis.typed.lists import removals
+from kvnode.redis.typed.zsets import writes
 from kvnode.redis.values import headers
 from kvnode.runtime.clients.own_reads import OwnReads
 from kvproto import kv_pb2 as pb
@@ -18,7 +18,7 @@ MOST = 3
 
 @pytest.fixture(autouse=True)
 def small_requests(monkeypatch):
-    for module in (ranges, removals):
+    for module in (writes, removals):
         monkeypatch.setattr(module, "REMOVALS_PER_REQUEST", MOST)
 
 
@@ -48,11 +48,12 @@ async def test_a_range_removal_is_divided_only_on_request(site):
     redis = site.connect()
     await redis("ZADD", "z", *[word for number in range(20) for word in (number // 2, number)])
     async with talking(site) as talk:
-        rest, counts = [b"1", b"4"], []
+        rest, counts, starts = [b"1", b"4"], [], []
         while rest:
+            starts.append(float(rest[0]))
             response = await talk(["ZREMRANGEBYSCORE", "z", *rest], may_divide=True)
             rest, counts = response.rest, [*counts, decoded(response.replies[0])]
-        assert counts == [3, 3, 2]
+        assert (counts, starts) == ([3, 3, 2], [1, 2, 3])
         assert decoded((await talk("ZREMRANGEBYSCORE z 5 9")).replies[0]) == 10
         refused = await talk("ZREMRANGEBYRANK z 0 -1", may_divide=True)
         assert refused.failure.code == pb.INVALID_REQUEST
