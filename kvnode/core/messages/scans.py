@@ -61,6 +61,12 @@ class KeyRange(NamedTuple):
     watermark: int | None = None
     """If set, replicas omit tombstones, and the records with no timestamp above this one."""
 
+    def up_to(self, place: bytes) -> KeyRange:
+        """Return the part that a scan has covered at `place`, which is empty at the range's end."""
+        if not place:
+            return self
+        return self._replace(start=place) if self.is_reverse else self._replace(end=place)
+
     def after(self, place: bytes) -> KeyRange:
         """Return the part of the range that remains once a scan has reached `place`."""
         return self._replace(end=place) if self.is_reverse else self._replace(start=place)

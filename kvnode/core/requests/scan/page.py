@@ -157,11 +157,7 @@ class PagePart:
         place = self.hinted.place if self.hinted else b""
         if self.responses:
             place = next(iter(self.responses.values())).place or place
-        if not place:
-            return self.span
-        if self.span.is_reverse:
-            return self.span._replace(start=place)
-        return self.span._replace(end=place)
+        return self.span.up_to(place)
 
     def restart_with_hints(self, request_id: int, fallbacks: Sequence[NodeNumber]) -> None:
         """Discard the responses, and wait until these nodes have passed their hints on."""

@@ -48,6 +48,7 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.requests.hint_relay import HintRelay
 from kvnode.core.requests.latches.table import LatchTable
 from kvnode.core.requests.scan.changing_keys import just_deleted_tokens, latched_tokens
+from kvnode.core.requests.scan.gaps import GAP_RECORDS, Gaps
 from kvnode.core.requests.scan.merging import digest_of
 from kvnode.core.requests.scan.tree_check import TreeCheck, xor_of_records
 from kvnode.core.tasks.runner import Runner, TaskGroup
@@ -66,12 +67,13 @@ Otherwise one large key would end the slice, and make all partitions look full t
 class SliceReader:
     """Reads key ranges (slices) from the local store for scan coordinators, including this node."""
 
-    __slots__ = ("_latches", "_relay", "_replica", "_runner", "_tasks")
+    __slots__ = ("_gaps", "_latches", "_relay", "_replica", "_runner", "_tasks")
 
     def __init__(
         self, replica: Replica, runner: Runner, relay: HintRelay, latches: LatchTable
     ) -> None:
-        self._latches = latches
+        self._latches, self._gaps = latches, Gaps()
+        replica.observers.append(self._gaps)
         self._replica, self._runner, self._relay = replica, runner, relay
         self._tasks: TaskGroup[object] = TaskGroup(runner)
 
@@ -96,7 +98,10 @@ class SliceReader:
             is_dirty = self._replica.has_dirty_in(span.start, span.end)
         else:
             response = yield from self._read(request)
-            is_dirty = self._replica.has_dirty(response.keys)
+            if span.watermark is None:
+                is_dirty = self._replica.has_dirty(response.keys)
+            else:  # It may have omitted a tombstone that is not durable yet.
+                is_dirty = self._replica.has_dirty_in(*span.up_to(response.place)[:2])
             if request.is_digest_only:
                 response = _digest_only(response)
             elif response.xor and response.examined < SLICE_TREE_CHECK:
@@ -110,9 +115,7 @@ class SliceReader:
         self._runner.tick.out.send(peer, response, durable=is_dirty)
 
     def _covers_loss(self, span: KeyRange, place: bytes) -> bool:
-        start, end = span.start, span.end
-        if place:
-            start, end = (place, end) if span.is_reverse else (start, place)
+        start, end = span.up_to(place)[:2]
         return self._replica.proofs.lost.includes(start, end, keyspace_of_head(span.head).decode())
 
     def _is_confirmed_by_trees(self, request: SliceRequest) -> bool:
@@ -137,7 +140,9 @@ class SliceReader:
         keyspace = b"" if _is_one_token(request.span) else keyspace_of_head(request.span.head)
         result, skips, omitted = None, _FREE_SKIPS, 0
         while True:
-            span, listed = request.span, len(result.keys) if result else 0
+            if (span := self._gaps.skip(request.span)) is not request.span:
+                request = request._replace(span=span)
+            listed = len(result.keys) if result else 0
             # A replica that only confirms a range must be able to pass as much as the first one.
             most = min(SLICE_STEP, SLICE_KEYS - listed, SLICE_OMITTED - omitted)
             pairs, is_last = self._runner.store.scan(
@@ -146,6 +151,8 @@ class SliceReader:
             )  # fmt: skip
             step = slice_of(request, pairs, self._status(request), is_whole=is_last)
             omitted += len(pairs) - step.examined
+            if not step.examined and len(pairs) >= GAP_RECORDS:
+                self._gaps.note(span, step.place)
             if keyspace and (gone := just_deleted_tokens(step, pairs, self._runner.tick.wall_ms)):
                 step = step._replace(changing=gone)
             if keyspace and skips and (unwanted := _unwanted_at_end(pairs, span)):

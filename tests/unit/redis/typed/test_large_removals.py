@@ -76,3 +76,28 @@ async def test_replicas_list_only_a_first_page_of_a_deleted_hash(site, monkeypat
     monkeypatch.setattr(headers, "is_upgraded", lambda _: is_upgraded)
     assert await redis("HSCAN", "h", 0) == [b"0", [b"new", b"1"]]
     assert len(listed) <= 129 if is_upgraded else len(listed) == 601
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fill", "removal", "add", "read"),
+    [
+        ("HSET k", "DEL k", "HSET k {} 1", "HKEYS k"),
+        ("ZADD k", "ZREMRANGEBYSCORE k 1 9999", "ZADD k 7 {}", "ZREVRANGEBYSCORE k 9999 1"),
+    ],
+    ids=["hash", "sorted set"],
+)
+async def test_only_the_first_reads_pass_over_removed_members(
+    site, monkeypatch, fill, removal, add, read
+):
+    redis, examined, slice_of = site.connect(), [], slices.slice_of
+
+    def counting(request, pairs, *arguments, **options):
+        examined.extend(pairs)
+        return slice_of(request, pairs, *arguments, **options)
+
+    await redis(*fill.split(), *[word for number in range(5_000) for word in (number, number)])
+    assert (await redis.pipeline(removal, add.format("a"), read))[-1] == [b"a"]
+    monkeypatch.setattr(slices, "slice_of", counting)
+    assert sorted((await redis.pipeline(add.format("b"), read))[-1]) == [b"a", b"b"]
+    assert 0 < len(examined) < 2_500
