@@ -40,8 +40,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-RANGE_DELETE_KEYS = 1_000
-"""The number of keys that `delete_range` deletes in one batch."""
+RANGE_DELETE_KEYS = 256
+"""The number of keys that `delete_range` deletes in one batch. Many clients may do so at once."""
 _AVERAGE_WINDOW = 8
 """The number of responses over which the moving average of response sizes is taken."""
 _MIN_IN_FLIGHT = 32
