@@ -1,6 +1,6 @@
-"""Remembers long runs of removed members, so that only the first scan of a replica reads them.
+"""Remembers long runs of removed entries, so that only the first scan of a replica reads them.
 
-A deleted or trimmed key keeps its members, or their tombstones, for minutes.
+A collection or a typed key keeps its removed entries, or their tombstones, for minutes.
 
 Invariant: every record in a gap is a tombstone, or lies at or under the gap's watermark.
 """
@@ -11,15 +11,14 @@ from typing import NamedTuple
 
 from sortedcontainers import SortedDict
 
-from kvnode.core.keys import Partition, StorageKey, is_member
+from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages.scans import KeyRange
-from kvnode.core.typed_keys import MEMBER_MARK
 from kvnode.core.versions.record import is_removed
 
 GAPS_MAX = 4_096
 """The most gaps on one node. It forgets all of them once it has more."""
 GAP_RECORDS = 128
-"""A shorter run of removed members is not remembered."""
+"""A shorter run of removed entries is not remembered."""
 
 
 class _Gap(NamedTuple):
@@ -29,9 +28,9 @@ class _Gap(NamedTuple):
 
 
 class Gaps:
-    """The disjoint key ranges of one replica in which scans have found only removed members."""
+    """The disjoint key ranges of one replica in which scans have found only removed entries."""
 
-    key_mark: bytes = MEMBER_MARK
+    key_mark = b""
 
     def __init__(self) -> None:
         self._by_start = SortedDict()
@@ -49,8 +48,7 @@ class Gaps:
 
     def note(self, span: KeyRange, place: bytes) -> None:
         """Note that a scan has omitted every record up to a position, or to its end without one."""
-        if span.watermark is None or span.hides_members or not is_member(span.start):
-            return  # Only the changes of members are reported.
+        assert span.watermark is not None
         (start, end), watermark = span.up_to(place)[:2], span.watermark
         while (gap := self._before(end + b"\0")) is not None and gap.end >= start:
             del self._by_start[gap.start]
@@ -59,7 +57,7 @@ class Gaps:
         self._add(_Gap(start, end, watermark))
 
     def on_commit(self, key: StorageKey, old: bytes | None, new: bytes | None) -> None:
-        """Divide the gap in which a member has been written."""
+        """Divide the gap in which an entry has been written."""
         if not (self._by_start and new) or (gap := self._before(after := key + b"\0")) is None:
             return
         if key < gap.end and not is_removed(new, gap.watermark):
