@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from contextlib import asynccontextmanager
 
-from kvclient._calls.commands import request_of
+from kvclient._calls.commands import decoded, request_of
 from kvproto import kv_pb2 as pb
+from kvproto.formats.timestamps import LOGICAL_BITS
 from kvproto.transport.status import Code, StreamEnded
 from tests.unit.runtime.builders import until
 
@@ -56,3 +58,27 @@ async def talking(site):
     await until(lambda: not shared.running)
     assert shared.requests.free == shared.replies.free == site.limits.clients_bytes
     assert not shared.held.buffered_bytes
+
+
+def in_ms(site, ms):
+    """Return the node's timestamp some milliseconds from now."""
+    return (site.redis.host.wall_ms() + ms) << LOGICAL_BITS
+
+
+def values(response):
+    assert not response.HasField("failure"), response
+    return [x.error.code if x.HasField("error") else decoded(x) for x in response.replies]
+
+
+class Call:
+    """Sends the attempts of one call, as a client does that loses the responses."""
+
+    def __init__(self, site, talk, command, **fields):
+        self._site, self._talk, self._command = site, talk, command
+        self._attempt = pb.Attempt(call_id=os.urandom(8), began=in_ms(site, 0), **fields)
+
+    async def __call__(self):
+        end = in_ms(self._site, 20_000)
+        self.response = await self._talk(self._command, until=end, attempt=self._attempt)
+        self._attempt.number += 1
+        return values(self.response)[0]

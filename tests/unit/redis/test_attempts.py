@@ -5,41 +5,15 @@ import os
 
 import pytest
 
-from kvclient._calls.commands import decoded
 from kvnode.redis.typed import member_pops, named_pops
 from kvnode.redis.typed.lists import claims
 from kvproto import kv_pb2 as pb
 from kvproto.formats.reasons import Reason
-from kvproto.formats.timestamps import LOGICAL_BITS
 from kvproto.policy.command_retries import digest_of, score_text
 from kvproto.policy.counter_writers import CounterWriter
 from tests.unit.redis.builders import hold, lose_latches
-from tests.unit.redis.grpc_streams import talking
+from tests.unit.redis.grpc_streams import Call, in_ms, talking, values
 from tests.unit.runtime.builders import until
-
-
-def in_ms(site, ms):
-    """Return the node's timestamp some milliseconds from now."""
-    return (site.redis.host.wall_ms() + ms) << LOGICAL_BITS
-
-
-def values(response):
-    assert not response.HasField("failure"), response
-    return [x.error.code if x.HasField("error") else decoded(x) for x in response.replies]
-
-
-class Call:
-    """Sends the attempts of one call, as a client does that loses the responses."""
-
-    def __init__(self, site, talk, command, **fields):
-        self._site, self._talk, self._command = site, talk, command
-        self._attempt = pb.Attempt(call_id=os.urandom(8), began=in_ms(site, 0), **fields)
-
-    async def __call__(self):
-        end = in_ms(self._site, 20_000)
-        self.response = await self._talk(self._command, until=end, attempt=self._attempt)
-        self._attempt.number += 1
-        return values(self.response)[0]
 
 
 async def test_a_request_that_arrives_after_its_end_is_refused(site):

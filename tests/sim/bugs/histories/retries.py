@@ -41,8 +41,11 @@ def a_clear_arrives_after_its_retry():
     return _clears()
 
 
-@history(_play, "an attempt's end is checked only at its start", fault="pause")
+@history(
+    _play, "an attempt's end is checked only at its start", fault="pause", isolate_commands=False
+)
 def a_node_freezes_during_a_clear():
+    """Without a latch the clear waits for its read, at which point it has already begun."""
     return _clears()
 
 

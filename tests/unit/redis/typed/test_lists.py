@@ -28,25 +28,11 @@ from kvproto.formats.timestamps import LOGICAL_BITS
 from kvproto.policy.command_retries import CALL_ID_BYTES
 from tests.support.clients.resp import Error, packed
 from tests.unit.redis.builders import certificate, lose_latches, on_a_node
+from tests.unit.redis.typed.homes import at_home, record_requests, replace_home, session_of, stall
 from tests.unit.runtime.builders import ALONE, until
 
 HOUR_MS = 3_600_000
 COMMAND = b"c" * list_entries.COMMAND_ID_BYTES
-
-
-@pytest.fixture
-def no_passes(monkeypatch):
-    """Leave only the passes that an invalid memory needs."""
-    monkeypatch.setattr(passes, "is_pass_due", lambda *_: False)
-
-
-def session_of(site):
-    return node_session(site.redis.host, "default")
-
-
-async def at_home(site, procedure, key, *arguments):
-    """Run the home's half of a command, as if the client's node had died before the reply."""
-    return await site.run_steps(procedure(session_of(site), key, list(arguments)))
 
 
 async def stored_names(site, key):
@@ -62,13 +48,6 @@ async def write_behind_the_home(site, key, members):
     await site.run_steps(typed.write(members))
 
 
-async def replace_home(site):
-    """Continue with a new memory, as another home would. Return the old one."""
-    await until(lambda: site.redis.is_idle)
-    old, site.redis.host.lists = site.redis.host.lists, ListMemories()
-    return old
-
-
 async def eventually(redis, expected, *command):
     async with asyncio.timeout(60):
         while await redis(*command) != expected:  # noqa: ASYNC110
@@ -82,17 +61,6 @@ def shorten_doubt(site, key, **limits):
     with host.lists.use("default", key) as memory:
         for name, known in list(memory.claims.items()):
             memory.note_claim(name, known.command, 0)
-
-
-def record_requests(site):
-    seen, start = [], site.clients.executor.start
-
-    def record(requests, *arguments, **options):
-        seen.extend(requests)
-        return start(requests, *arguments, **options)
-
-    site.clients.executor.start = record
-    return seen
 
 
 # ---- claims ----------------------------------------------------------------------------------
@@ -636,28 +604,6 @@ async def expiring_list(site):
         host.wall_ms = lambda: now_ms() + 2_500
 
     return expire
-
-
-async def stall(site, command, is_stalled):
-    """Start a command and hold back one of its steps. Return a function that lets it end."""
-    executor, held = site.clients.executor, []
-    start = executor.start
-
-    def hold(requests, *arguments):
-        if not any(map(is_stalled, requests)):
-            return start(requests, *arguments)
-        executor.start = start
-        return held.append((requests, *arguments))
-
-    executor.start = hold
-    reply = asyncio.ensure_future(site.connect().pipeline(command))
-    await until(lambda: held)
-
-    async def resume():
-        start(*held[0])
-        return (await reply)[0]
-
-    return resume
 
 
 async def test_a_push_that_expires_with_its_list_does_not_count_in_the_next_one(site, no_passes):

@@ -12,18 +12,11 @@ from kvnode.redis.state import list_entries
 from kvnode.redis.typed.lists import home, passes, previous_release, pushes, storing
 from kvnode.runtime.clients.requests import Read, ScanRequest, Write
 from kvproto import kv_pb2 as pb
-from tests.unit.redis.grpc_streams import talking
-from tests.unit.redis.test_attempts import Call, in_ms, values
-from tests.unit.redis.typed.test_lists import (
-    HOUR_MS,
-    at_home,
-    no_passes,  # noqa: F401 (a fixture)
-    record_requests,
-    replace_home,
-    stall,
-)
+from tests.unit.redis.grpc_streams import Call, in_ms, talking, values
+from tests.unit.redis.typed.homes import at_home, record_requests, replace_home, stall
 from tests.unit.runtime.builders import until
 
+HOUR_MS = 3_600_000
 pytestmark = pytest.mark.usefixtures("no_passes")
 
 
