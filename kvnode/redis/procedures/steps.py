@@ -238,7 +238,8 @@ def together(
 ) -> Steps[list[T]]:
     """Run generators in lockstep, with their requests in one list, and return their results.
 
-    `on_switch` gets the position of each generator before that generator continues.
+    `on_switch` gets the position of each generator before that generator continues. If a write
+    buffer fails a whole step, each generator gets that error, because it may have written before.
     """
     results: dict[int, T] = {}
     ready: list[tuple[int, Any]] = [(place, None) for place in range(len(commands))]
@@ -249,7 +250,8 @@ def together(
             if on_switch is not None:
                 on_switch(place)
             try:
-                step = commands[place].send(value)
+                is_error = isinstance(value, CommandError)
+                step = commands[place].throw(value) if is_error else commands[place].send(value)
                 while not isinstance(step, list):
                     step = yield from _pass_on(step, commands[place])
             except _Returned as done:
@@ -259,8 +261,12 @@ def together(
             else:
                 waiting.append((place, len(requests), len(requests) + len(step)))
                 requests += step
-        responses = (yield requests) if requests else []
-        ready = [(place, responses[start:end]) for place, start, end in waiting]
+        try:
+            responses = (yield requests) if requests else []
+        except CommandError as error:
+            ready = [(place, error) for place, _, _ in waiting]
+        else:
+            ready = [(place, responses[start:end]) for place, start, end in waiting]
     return [results[place] for place in range(len(commands))]
 
 

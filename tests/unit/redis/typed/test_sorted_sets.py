@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvnode.redis.execution.dispatch import waves_of
-from kvnode.redis.protocol.replies import float_text
+from kvnode.redis.protocol.replies import CommandError, float_text
 from kvnode.redis.state.session import node_session
 from kvnode.redis.typed.zsets.layout import Scored, score_in, tie_of
 from kvnode.redis.typed.zsets.reads import CHECKED_ENTRIES
@@ -157,3 +157,17 @@ async def test_a_pipeline_of_large_adds_is_divided_so_that_it_cannot_overload_th
     ]
     widest = max(len(wave.calls) for wave in waves_of(session, adds))
     assert 1 < widest < site.limits.operations_waiting // 8 // 100
+
+
+async def test_a_pop_returns_its_member_although_the_index_entry_cannot_be_deleted(
+    site, monkeypatch
+):
+    def refuse(*_, **__):
+        raise CommandError("this node coordinates no requests", "NOREPLICAS")
+
+    redis = site.connect()
+    await redis("ZADD", "k", 1, "a", 2, "b")
+    with monkeypatch.context() as patch:
+        patch.setattr("kvnode.redis.values.buffer.commit", refuse)
+        assert await redis("ZPOPMIN", "k") == [b"a", b"1"]
+    assert await redis("ZRANGE", "k", 0, -1) == [b"b"]
