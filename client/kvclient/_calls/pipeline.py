@@ -60,6 +60,8 @@ _CROWDED = (
 )
 _LINE_SHARE = 0.8
 """The share of its timeout for which a call waits in the client for its turn at its key."""
+_AFTER_REFUSAL_S = 0.8
+"""With this much time left, a refused call goes on, as only its node's link may have been slow."""
 _NODE_SHARE = 0.9
 """The share of the time left in which the node may begin commands, so that it can still reply."""
 _ALLOWANCE_MAX_S = 3.0
@@ -231,10 +233,9 @@ class Pipeline:
                 after_ms = round(1_000 * (loop.time() - began), 1)
                 self._tried[address] = Reply(address, str(failures[0]), after_ms)
                 should_retry = self._note(results, is_answered=is_answered)
-                # A node that is overloaded would take as long again. A refusal that arrives after
-                # the deadline would only make the outcome uncertain.
+                # Another refusal could take as long again, and make the outcome uncertain.
                 is_refused = isinstance(failures[0], errors.Overloaded)
-                needed_s = loop.time() - sent_at if is_refused else 0
+                needed_s = min(loop.time() - sent_at, _AFTER_REFUSAL_S) if is_refused else 0
                 if not should_retry or loop.time() + needed_s >= deadline:
                     return self._results(cluster)
                 # Waiting does not upgrade a node, and does not free its disk.

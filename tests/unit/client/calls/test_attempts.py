@@ -61,7 +61,7 @@ def test_a_push_is_not_repeated_once_the_tombstone_of_its_item_may_be_gone():
     assert (type(error), seconds < kvclient.Bounds().skew_ms / 1_000) == (kvclient.Uncertain, True)
 
 
-@pytest.mark.parametrize(("run_s", "retries"), [(4, 0), (0.1, 1)])
+@pytest.mark.parametrize(("run_s", "retries"), [(4.5, 0), (4, 1), (0.1, 1)])
 def test_an_overloaded_call_is_repeated_only_if_another_refusal_would_come_in_time(run_s, retries):
     busy = pb.CommandReply(error=pb.CommandError(code="TRYAGAIN", cause=pb.OVERLOADED))
     _, other = nodes = Node([busy], run_s=run_s), Node(ONE)
