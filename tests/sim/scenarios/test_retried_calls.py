@@ -42,6 +42,12 @@ def test_a_short_pause_fails_no_push(for_us):
     assert (verdict.violation, verdict.operations["append() ok"]) == (None, len(calls))
 
 
+def test_a_pop_succeeds_although_a_clock_jumps_while_its_note_is_proposed():
+    plan = generate(RETRY_SEEDS + 128_148)
+    verdict = run(plan)
+    assert (verdict.violation, verdict.faults["clock"]) == (None, 1)
+
+
 def test_a_plan_of_retried_calls_has_the_same_trace_in_each_run():
     plan = generate(RETRY_SEEDS + 3)
     plan = plan.without(each.id for each in plan.operations if "owned" in each.key)

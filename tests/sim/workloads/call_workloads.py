@@ -49,7 +49,7 @@ _READER = 90
 _LOOKS, _LOOK_S = 6, 0.06
 _WAIT_S = 0.5
 _TURN_TIMEOUT_S = 15
-"""For moves and sorted sets' pops. They take turns, and a lossy link delays each of their steps."""
+"""For moves and the pops of sets and sorted sets, each of whose many steps a lossy link delays."""
 _TTL_S = 3_600
 
 
@@ -186,6 +186,11 @@ async def _move(handle: Any, wait_s: float = 0) -> str:
     return (await handle.move(handle.key + _MOVED, wait=wait_s, timeout=_TURN_TIMEOUT_S)).decode()
 
 
+async def _pop(handle: Any) -> str:
+    timeout_s = _TURN_TIMEOUT_S if isinstance(handle, AsyncRemoteSet) else None
+    return (await handle.pop(timeout=timeout_s)).decode()
+
+
 async def _pop_min(handle: Any, wait_s: float = 0) -> str:
     return (await handle.pop_min(wait=wait_s, timeout=_TURN_TIMEOUT_S))[0].decode()
 
@@ -216,7 +221,7 @@ _CALLS: dict[str, Callable[..., Awaitable[Any]]] = {
     "extend": lambda it, *jobs: it.extend([*map(str.encode, jobs)]),
     "extendleft": lambda it, *jobs: it.extendleft([*map(str.encode, jobs)]),
     "range": lambda it: _converted(it.range(), lambda jobs: [*map(bytes.decode, jobs)]),
-    "pop": lambda it: _converted(it.pop(), bytes.decode),
+    "pop": _pop,
     "popleft": lambda it: _converted(it.popleft(), bytes.decode),
     "await": lambda it: _converted(it.popleft(wait=_WAIT_S), bytes.decode),
     "move": _move,

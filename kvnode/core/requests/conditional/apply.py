@@ -60,7 +60,6 @@ def apply_batch(
     now_ms: int,
     default_ttl_ms: int,
     has_feed: bool = False,
-    is_member: bool = False,
 ) -> AppliedBatch:
     """Apply the attempts in order.
 
@@ -71,7 +70,6 @@ def apply_batch(
         default_ttl_ms: The keyspace's TTL, or 0 if it has none.
         has_feed: Whether a removed value's expiry time stays, so that the change feed can report
             the cause.
-        is_member: Whether the key is a member of a typed key.
     """
     before, results = state, []
     judged_ms = (batch and batch[0].at_ms) or now_ms
@@ -79,7 +77,7 @@ def apply_batch(
     for attempt in batch:
         if (at_ms := attempt.at_ms or now_ms) > judged_ms:
             state, judged_ms = _as_of(state, at_ms, has_feed), at_ms
-        state, result = _apply(state, attempt, now_ms, default_ttl_ms, is_member)
+        state, result = _apply(state, attempt, now_ms, default_ttl_ms)
         results.append(result)
     if state is before:
         return AppliedBatch(state, False, results)
@@ -100,7 +98,7 @@ def is_expired(state: Register, now_ms: int) -> bool:
 
 
 def _apply(
-    state: Register, attempt: Attempt, now_ms: int, default_ttl_ms: int, is_member: bool
+    state: Register, attempt: Attempt, now_ms: int, default_ttl_ms: int
 ) -> tuple[Register, ConditionalResult]:
     request = attempt.request
     if request.action is Action.READ:
@@ -118,7 +116,7 @@ def _apply(
     if not wins:
         result = _showing(state, Verdict.FAILED)
         return state._replace(receipts=_with_receipt(state, attempt, result, 0)), result
-    version = next_version(state, attempt, 0 if is_member else now_ms)
+    version = next_version(state, attempt, 0 if request.is_raw else now_ms)
     number = b"%d" % total if request.action is Action.ADD and total is not None else None
     value = request.value if request.action is Action.PUT else number
     expires_ms = 0 if value is None else _expiry(request, state, now_ms, default_ttl_ms)

@@ -437,7 +437,6 @@ class KeyProposer:
             now_ms=replica.wall_ms,
             default_ttl_ms=1_000 * (keyspace.ttl_s or 0),
             has_feed=bool(keyspace.feed_s),
-            is_member=is_member(key),
         )
         if _needs_confirmation(applied, is_prepared=is_prepared):
             return False

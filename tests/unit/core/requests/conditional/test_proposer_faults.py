@@ -157,13 +157,13 @@ def test_a_proposer_that_resumes_undoes_no_later_write_of_a_member(late, since, 
     cluster.put(member, b"before")
     cluster.advance(0.01)
     cluster.hold(lambda _sender, receiver, _message: receiver == first)
-    cluster.run(attempt(cluster, *late, key=member), to=first)  # The replies to PREPARE wait.
+    cluster.run(attempt(cluster, *late, key=member, is_raw=True), to=first)  # PREPARE waits.
 
     cluster.advance(0.01)
     cluster.hold(nothing)
     cluster.drops = lambda _sender, receiver, _message: receiver == first
     cluster[second].node.coordinator.on_slow_peers(frozenset({first}))
-    assert call(cluster, *late, key=member, to=second).verdict is Verdict.WON
+    assert call(cluster, *late, key=member, is_raw=True, to=second).verdict is Verdict.WON
     cluster.advance(0.01)
     cluster.run(cluster.write_request(since, member), to=second)
     cluster.advance(0.01)
