@@ -19,6 +19,7 @@ Invariants:
   Only a pipeline's command on one key goes on, as a write that follows theirs.
 
 - A command that has stored nothing starts again if it loses a latch.
+- A run that has stored nothing ends once its caller has given up.
 - A run that has stored something ends with its result or with UNCERTAIN.
 """
 
@@ -227,6 +228,7 @@ class WriteBuffer:
         if not (self._drafts or self.is_run) and all(type(each) is Read for each in requests):
             responses: list[Any] = yield step
             return responses
+        self._require_caller()
         waits = [*map(self._waits, requests)]
         if None in waits:
             yield from self.store()
@@ -426,6 +428,7 @@ class WriteBuffer:
             several = [x.as_write(0) for x in self._drafts.values() if not x.is_one_write]
             for failure in (yield from self._load(several)).values() if several else ():
                 raise error_of(failure)
+            self._require_caller()
             self._require_latches()
             for writes in self._commits():
                 steps = self._commit(writes)
@@ -485,6 +488,11 @@ class WriteBuffer:
             )
         if self.uses_reads and self.is_open and has_lost_latch(session):
             raise CommandError(_LOST_LATCH, "UNCERTAIN")
+
+    def _require_caller(self) -> None:
+        if self.is_run and not self.has_stored and self.session.client.has_given_up:
+            self.failure = NotBegun()
+            raise self.failure
 
     def _require_latches(self) -> None:
         if self.may_restart and is_losing_latch(self.session):

@@ -2,11 +2,13 @@
 
 import pytest
 
+from kvnode.runtime.clients.requests import ScanRequest
 from kvproto import kv_pb2 as pb
 from kvproto.policy.key_lines import NEWEST_FIRST_ROUNDS, SHARED_TURNS
 from tests.support.clients.resp import as_arguments, packed
 from tests.unit.redis.builders import hold
 from tests.unit.redis.grpc_streams import talking
+from tests.unit.redis.typed.homes import stall
 from tests.unit.runtime.builders import until
 
 SCRIPT = ("EVAL", "return redis.call('SET', KEYS[1], 1)", 1, "k")
@@ -49,6 +51,20 @@ async def test_the_command_of_a_client_that_only_sends_and_leaves_waits_and_runs
     redis.abort()
     site.node.latches.release(running)
     assert await site.connect()("EXISTS k") == 1
+
+
+@pytest.mark.parametrize(
+    ("fill", "pop", "size"),
+    [("SADD k a b c", "SPOP k 2", "SCARD k"), ("ZADD k 1 a 2 b 3 c", "ZPOPMIN k 2", "ZCARD k")],
+)
+async def test_a_pop_of_many_members_removes_none_once_its_client_has_given_up(
+    site, fill, pop, size
+):
+    await site.connect()(fill)
+    resume = await stall(site, pop, lambda each: type(each) is ScanRequest, redis := site.connect())
+    await give_up(redis)
+    assert (await resume()).code == "TRYAGAIN"
+    assert await site.connect()(size) == 3
 
 
 @pytest.mark.parametrize("place", range(3))

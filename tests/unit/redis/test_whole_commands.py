@@ -242,6 +242,7 @@ def for_cases(*cases):
     in_ci = (
         "ZUNIONSTORE", "HSET @hash", "MULTI; DEL @list", "MULTI; HGET", "MULTI; SADD", "SMOVE",
         "MSET ", "INCR ", "LMOVE", "RENAME @zset", "GET ", "HGETALL", "EVAL MOVE_JOB",
+        "MULTI; LLEN",
     )  # fmt: skip
     marks = {case: () if case.startswith(in_ci) else pytest.mark.long for case in cases}
     return pytest.mark.parametrize(

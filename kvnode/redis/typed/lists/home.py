@@ -104,8 +104,10 @@ class HomeList:
         """
         results = yield from self.key.open_with(reads)
         if self.memory.changes is not None:  # The command has borrowed the memory.
+            # Only a list that its home is still counting may have an estimated length.
+            needs_count = self._needs_count or self.key.watermark != self.memory.watermark
             self._check_watermark()
-            while self._needs_count and not self.memory.is_counted:
+            while needs_count and not self.memory.is_counted:
                 yield from passes.count(self.session, self.key.key, self.memory)
             return results
         if self.memory.loan is not None:  # Its borrower may have stored items, and died.
@@ -221,6 +223,8 @@ class HomeList:
             memory.clear()  # A delete or an expiry has removed every item.
         else:
             memory.invalidate()
+            if watermark > memory.watermark:
+                memory.length = 0  # That is the best estimate after a delete or an expiry.
         memory.generation, memory.watermark = generation, watermark
 
     def _take_over(self, is_probe: bool) -> Steps[None]:

@@ -34,7 +34,7 @@ def record_requests(site):
     return seen
 
 
-async def stall(site, command, is_stalled):
+async def stall(site, command, is_stalled, redis=None):
     """Start a command and hold back one of its steps. Return a function that lets it end."""
     executor, held = site.clients.executor, []
     start = executor.start
@@ -46,7 +46,7 @@ async def stall(site, command, is_stalled):
         return held.append((requests, *arguments))
 
     executor.start = hold
-    reply = asyncio.ensure_future(site.connect().pipeline(command))
+    reply = asyncio.ensure_future((redis or site.connect()).pipeline(command))
     await until(lambda: held)
 
     async def resume():

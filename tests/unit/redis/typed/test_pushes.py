@@ -232,6 +232,19 @@ async def test_a_list_that_is_emptied_before_it_is_counted_loses_its_ttl(site, s
     assert await redis.pipeline("RPUSH k a", "TTL k") == [1, -1]
 
 
+async def test_the_estimated_length_omits_the_items_of_a_deleted_list(site, stall_count):
+    redis = site.connect()
+    await redis("RPUSH", "k", *range(BACKLOG))
+    await replace_home(site)
+    let_count_end = stall_count()
+    async with talking(site) as talk:
+        assert await push(site, talk, "RPUSH k old")() > 1
+        await redis("DEL", "k")
+        await asyncio.sleep(0.002)  # A delete covers its whole millisecond.
+        assert await push(site, talk, "RPUSH k new")() == 1
+    let_count_end()
+
+
 async def test_a_redis_push_waits_for_its_length_without_holding_up_the_pops(site, stall_count):
     redis = site.connect()
     await redis("RPUSH", "k", *range(BACKLOG))
