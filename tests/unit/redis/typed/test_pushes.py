@@ -159,7 +159,10 @@ async def test_the_pushes_of_the_previous_release_are_served(site):
     for end, must_exist, item, length in [(1, 1, b"x", 0), (1, 0, b"a", 1), (0, 1, b"b", 2)]:
         arguments = b"1" * end, b"1" * must_exist, item
         assert await at_home(site, previous_release.list_push, b"k", *arguments) == length
-    assert await items(site) == "ba"
+    placed = list_entries.position(now(site), True, b"unique"), b"c"
+    with pytest.raises(CommandError) as declined:  # After this code, its node calls `list_push`.
+        await at_home(site, previous_release.list_push_at, b"k", *placed)
+    assert (declined.value.code, await items(site)) == ("TRYAGAIN", "ba")
 
 
 # ---- while a new home counts a long list -------------------------------------------------------
