@@ -204,6 +204,8 @@ very slow step mostly reflects network delay, not load.
 """
 PAGE_READS = 16
 """The most concurrent quorum reads that scans issue for keys on which the owners disagree."""
+PAGE_DIFFERENCES = 16
+"""If the owners disagree on more entries of a collection than this, a scan tries other owners."""
 
 COLD_READERS = 4
 """The number of threads that read records from disk. More threads would mostly contend."""

@@ -20,6 +20,7 @@ def best_first(
     nodes: Iterable[int],
     *,
     suspects: Container[int] = (),
+    differing: Container[int] = (),
     in_failing_region: Container[int] = (),
     short_of_space: Container[int] = (),
     slow: Container[int] = (),
@@ -33,6 +34,7 @@ def best_first(
         topology: The current topology.
         nodes: The candidates. Equally good ones keep their order.
         suspects: Avoid these nodes, which the failure detector suspects.
+        differing: Avoid these nodes, which may have missed many writes.
         in_failing_region: Avoid these nodes, whose region lacks a majority of healthy replicas.
         short_of_space: Avoid these nodes, whose disks are nearly full.
         slow: Avoid these nodes, whose heartbeats keep being late. This does not rank the suspects.
@@ -44,6 +46,7 @@ def best_first(
         nodes,
         key=lambda node: (
             node in suspects,
+            node in differing,
             node in in_failing_region,
             node in short_of_space,
             node in slow and node not in suspects,

@@ -24,7 +24,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain, compress, filterfalse
-from operator import attrgetter
+from operator import attrgetter, countOf
 from typing import Any
 
 from kvnode.core.base.pacing import page_rests_until
@@ -32,6 +32,7 @@ from kvnode.core.base.request_ids import CLIENT_SCAN_TAG
 from kvnode.core.base.timer_wheel import earliest
 from kvnode.core.constants import (
     OVERLOADED_RETRY_MS,
+    PAGE_DIFFERENCES,
     PAGE_READS,
     PAGES_MAX,
     PAGES_QUEUED_MAX,
@@ -85,7 +86,13 @@ from kvnode.core.requests.scan.changing_keys import (
 )
 from kvnode.core.requests.scan.latched_page import LatchedPage
 from kvnode.core.requests.scan.latched_reads import LatchedReads, is_of_one_key, narrowed_to
-from kvnode.core.requests.scan.merging import count_agreed, merge, merge_records, needs_votes
+from kvnode.core.requests.scan.merging import (
+    MergedSlice,
+    count_agreed,
+    merge,
+    merge_records,
+    needs_votes,
+)
 from kvnode.core.requests.scan.page import PagePart, ScanPage
 from kvnode.core.requests.scan.slices import SliceReader
 from kvnode.core.ring.quorums import Quorum, Scope, are_met, read_quorums
@@ -405,8 +412,10 @@ class ScanCoordinator:
         wanted = r if part.responses or page.is_small else int(quorum is part.quorums[0])
         missing = wanted - responded - sum(node not in suspects for node in waits)
         topology, own = self._replica.topology, self._replica.number
-        stragglers = self._coordinator.stragglers
-        fresh = best_first(topology, fresh, suspects=suspects, near=own, stragglers=stragglers)
+        fresh = best_first(
+            topology, fresh, suspects=suspects, differing=page.left_out[-1:], near=own,
+            stragglers=self._coordinator.stragglers,
+        )  # fmt: skip
         for node in fresh[: max(0, missing)]:
             self._request_slice(page, part, node)
         return True
@@ -492,6 +501,11 @@ class ScanCoordinator:
                 part.counted, part.place, part.rows = counted, responses[0].place, {}
                 return
         merged = merge(responses, now_ms=now_ms, is_reverse=request.span.is_reverse)
+        if (owner := self._owner_to_leave_out(page, part, merged)) is not None:
+            page.left_out.append(owner)
+            self._drop_parts(page)
+            self._start_step(page)
+            return
         part.place = merged.place
         every = merged.keys
         _hide_cache_locks(request, every)
@@ -502,6 +516,24 @@ class ScanCoordinator:
         else:
             part.rows = {key: ListedKey(key) if agreed else None for key, agreed in every.items()}
         self._read_undecided(page, part)
+
+    def _owner_to_leave_out(
+        self, page: ScanPage, part: PagePart, merged: MergedSlice
+    ) -> NodeNumber | None:
+        """Return an owner that may have missed many writes, if another can take its place.
+
+        Any r owners have all acknowledged writes, and those that agree need no read for each key.
+        """
+        request, first = page.request, next(iter(part.responses.values()))
+        if request.span.watermark is None or part.hinted or not self._expected(part):
+            return None
+        if request.r + request.keyspace.w <= request.keyspace.n:
+            return None
+        if all(each.states == first.states for each in part.responses.values()):
+            return None
+        if countOf(merged.keys.values(), False) <= PAGE_DIFFERENCES:
+            return None
+        return next((node for node in part.responses if node not in page.left_out), None)
 
     def _merge_records(
         self, page: ScanPage, part: PagePart, responses: Sequence[SliceResponse]

@@ -265,8 +265,8 @@ class ScanPage:
 
     __slots__ = (
         "_bytes", "_first", "_hard_end", "_held", "_last", "_records_per_key", "_soft_end", "count",
-        "ends_at", "failure", "is_remote", "is_small", "latched_reads", "listed", "parts", "place",
-        "request", "session", "step_began", "step_keys", "weak_until", "width",
+        "ends_at", "failure", "is_remote", "is_small", "latched_reads", "left_out", "listed",
+        "parts", "place", "request", "session", "step_began", "step_keys", "weak_until", "width",
     )  # fmt: skip
 
     def __init__(
@@ -300,6 +300,8 @@ class ScanPage:
         self._soft_end = Instant(now + min(PAGE_US + _ROUND_TRIPS * round_trip_us, time_us // 2))
         self.latched_reads = 0
         """The number of keys that are being read again under their latches."""
+        self.left_out: list[NodeNumber] = []
+        """The owners that the page has tried to do without. It still avoids the last of them."""
         self.step_began = now
         self.step_keys = SLICE_KEYS
         """The maximum number of records that one step (round of requests) of the scan examines."""

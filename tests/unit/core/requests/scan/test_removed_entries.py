@@ -8,6 +8,7 @@ import pytest
 
 from kvnode.core.constants import SLICE_KEYS
 from kvnode.core.keys import encode_key
+from kvnode.core.messages.events import ReplicaRead
 from kvnode.core.messages.scans import ScanDetail, SliceRequest, SliceResponse
 from kvnode.core.requests.key_ranges import entries_of
 from kvnode.core.requests.scan import slices
@@ -56,6 +57,32 @@ def test_an_entry_that_only_one_replica_omits_is_decided_by_a_read(stale, limit)
     store(cluster, added, record(version("b2", ms=7, key=added)), *current)
     found = scan_all(cluster, SPAN, what=ScanDetail.ITEMS, limit=limit)
     assert [(row.key, row.value) for row in found] == [(added, b"b2")]
+
+
+@pytest.mark.parametrize("stale", [1, 2, 3])
+@pytest.mark.parametrize("limit", [10, SLICE_KEYS])
+@pytest.mark.parametrize("is_other_down", [False, True])
+def test_a_replica_that_has_missed_many_writes_is_left_out_if_possible(stale, limit, is_other_down):
+    cluster, current = scan_cluster(), [each for each in (1, 2, 3) if each != stale]
+    deleted, added = [*map(entry, range(600))], [*map(entry, range(600, 605))]
+    for number, key in enumerate(deleted, 1):
+        store(cluster, key, record(version(f"a{number}", ms=6, key=key)), stale)
+        store(cluster, key, record(tombstone(f"a{1_000 + number}", 7, key=key)), *current)
+    for number, key in enumerate(added, 1):
+        store(cluster, key, record(version(f"b{number}", ms=7, key=key)), *current)
+    if is_other_down:
+        cluster.stop(current[-1])
+    found = scan_all(cluster, SPAN, what=ScanDetail.ITEMS, limit=limit)
+    assert {row.key: row.value for row in found} == {x: b"b%d" % n for n, x in enumerate(added, 1)}
+    assert (len(cluster.messages(ReplicaRead)) >= len(deleted)) == is_other_down
+
+
+def test_a_page_reads_each_entry_if_no_replicas_agree():
+    cluster, keys = scan_cluster(), [*map(entry, range(60))]
+    for number, key in enumerate(keys):
+        others = [each for each in (1, 2, 3) if each != 1 + number % 3]
+        store(cluster, key, record(version(f"a{1 + number}", ms=6, key=key)), *others)
+    assert [row.key for row in scan_all(cluster, SPAN)] == keys
 
 
 def test_a_replica_that_omits_nothing_agrees_with_one_that_does(monkeypatch):
