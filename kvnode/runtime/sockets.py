@@ -14,6 +14,7 @@ import select
 import socket
 import sys
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from ipaddress import ip_address
 
@@ -36,6 +37,7 @@ _ABSENT = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 _OWN_NAME_S = 60.0
 """How long a starting node waits for its name. DNS caches commonly keep an answer for 30 s."""
 _OWN_NAME_POLL_S = 0.25
+_READ_BYTES = 256 << 10
 
 _own_addresses: dict[str, list[str]] = {}
 """The results of `wait_for_own_name`, so that all ports are bound alike, with no further lookup."""
@@ -152,6 +154,18 @@ def has_input(transport: asyncio.Transport) -> bool:
     poller = select.poll()
     poller.register(own.fileno(), select.POLLIN)
     return bool(poller.poll(0))
+
+
+def remaining_input(transport: asyncio.Transport) -> Iterator[bytes]:
+    """Yield the input that a failed transport has not read. Use it only in `connection_lost`.
+
+    A transport stops reading as soon as a write fails, but Linux keeps the input after a reset.
+    """
+    if (own := transport.get_extra_info("socket")) is None:
+        return
+    with suppress(OSError):
+        while data := os.read(own.fileno(), _READ_BYTES):
+            yield data
 
 
 def has_failed(transport: asyncio.Transport) -> bool:

@@ -113,13 +113,15 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._above.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Free the TLS state, and report the closed connection to the protocol above."""
-        why = self._why or exc
+        """Report the closed connection to the protocol above, and free the TLS state.
+
+        During the report, that protocol can still pass the socket's last input to `data_received`.
+        """
+        self._above.connection_lost(self._why or exc)
         if not self._is_lost:
             # The garbage collector does not see OpenSSL's buffers, and would free them too late.
             del self._tls, self._in, self._out
         self._is_lost = self._is_over = True
-        self._above.connection_lost(why)
 
     # ---- asyncio.Transport, called by the protocol above ----
 
