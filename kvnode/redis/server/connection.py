@@ -11,8 +11,9 @@ Invariants:
   connection is to be closed.
 - A client has *given up* if it stops sending while it waits for a reply, or during a stall of the
   process. None of its commands then begins, because it may have repeated them elsewhere and made
-  further changes. They get errors, in case the client has closed only its sending half. The
-  commands of a client that only sends and leaves still run.
+  further changes. They get errors, in case the client has closed only its sending half.
+- The commands of a client that only sends and leaves still run, even after its connection has
+  broken. Until they end, the session stays open, so that every limit and reason to close applies.
 - A connection returns to the event loop after a few milliseconds, however much input it has.
 """
 
@@ -40,8 +41,9 @@ from kvnode.runtime.access.unauthenticated import CONNECTION_BYTES_MAX, Ticket
 from kvnode.runtime.clients.requests import Caller
 from kvnode.runtime.memory_budget import PartialMessages, UnreadOutput
 from kvnode.runtime.rejections import http_error
-from kvnode.runtime.sockets import has_input, has_stopped_sending
+from kvnode.runtime.sockets import has_failed, has_input, has_stopped_sending, remaining_input
 from kvnode.runtime.watchdog import BACKLOG_S, CheckPause
+from kvproto.transport.tls_transport import TlsTransport
 
 log = logging.getLogger(__name__)
 
@@ -70,6 +72,9 @@ on the client's machine. The node then reads for this long before it runs a comm
 _WAITS_S = 0.05
 """A client that is still connected this long after a wave has begun is waiting for its replies."""
 _GIVEN_UP = "the connection was closed while the command was delayed, and nothing was changed"
+_FINAL_BLOCKING_POPS = frozenset(("BZPOPMIN", "BZPOPMAX", "BZMPOP"))
+_FINAL_POPS = _FINAL_BLOCKING_POPS | {"SPOP", "ZPOPMIN", "ZPOPMAX", "ZMPOP"}
+"""The pops that cannot return an item whose reply is lost. Each is alone in its wave."""
 _COMMAND_OF = attrgetter("command")
 _FIRST_BYTE = re.compile(rb"[\s!-~]")
 
@@ -100,7 +105,7 @@ class RedisConnection(asyncio.Protocol):
         open_session: Returns the session for this connection.
         shared: The node's driver and budgets.
         ticket: Counts the connection towards the limits on unauthenticated callers.
-        on_closed: Called once the connection has ended.
+        on_closed: Called once the connection has ended, and no further command begins.
     """
 
     reports_replies = True
@@ -120,7 +125,7 @@ class RedisConnection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self.address = _address(transport, "peername")
         self.local_address = _address(transport, "sockname")
-        self.opened_at = self.active_at = monotonic()
+        self.opened_at = self.active_at = self._received_at = monotonic()
         self._backlog = bytearray()
         """The input that the parser has not been given yet."""
         self._parser = CommandParser()
@@ -140,11 +145,15 @@ class RedisConnection(asyncio.Protocol):
         """Whether no further command begins."""
         self._is_finished = False
         """Whether nothing more is written."""
-        self._has_dropped_input = self._has_hung_up = False
+        self._outlives_transport = False
+        """Whether the connection has broken, and the session stays open for its remaining input."""
+        self._has_dropped_input = self._has_hung_up = self._has_ended = False
         self._is_overdue = shared.check_pause() < BACKLOG_S
         """Whether the input has been delayed, so that a client which leaves has given up."""
         self._is_waiting = False
         """Whether the client has stayed connected for `_WAITS_S` since `active_at`."""
+        self._has_stayed = False
+        """Whether it has done so since `_received_at`, which may be many short waves ago."""
         self._wait_timer: asyncio.TimerHandle | None = None
         self._timer: asyncio.TimerHandle | None = None
         self.session = open_session(self)
@@ -182,6 +191,7 @@ class RedisConnection(asyncio.Protocol):
             self._has_dropped_input = True
             return
         self._backlog += data
+        self._received_at, self._has_stayed = monotonic(), False
         self._shared.check_pause()
         if self._is_overdue and len(self._backlog) >= _FULL_BYTES:
             self._schedule(_REST_S)
@@ -206,18 +216,20 @@ class RedisConnection(asyncio.Protocol):
         self._schedule()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Drop the commands that have not begun."""
-        self.is_closing = self._is_finished = True
-        self._is_overdue |= self._is_waiting
-        self.session.interrupt()
-        self._drop_input()
-        self._set_timer(None)
+        """Go on without replies if the client has only sent and left. Otherwise drop its input."""
+        self._is_overdue |= self._has_stayed
         self._receipts.on_connection_lost()
         self._shared.unread_output.forget(self)
-        self._ticket.release()
-        if self.session.login is not None:
-            self.session.login.close()
-        self._on_closed(self)
+        if self.is_closing or self._is_overdue or not self._ticket.is_released:
+            self._end_session()
+            return
+        self._outlives_transport, self.has_eof, self._is_write_paused = True, True, False
+        self._schedule()
+        self._read_remaining_input()
+        if self._waiting or self.input_bytes:
+            self.session.interrupt()
+        else:
+            self._end_session()
 
     # ---- called by commands and by the node ----------------------------------------------
 
@@ -281,6 +293,8 @@ class RedisConnection(asyncio.Protocol):
         """Close the connection at once, and drop its unsent bytes."""
         self.is_closing = self._is_finished = True
         self._transport.abort()
+        if self._outlives_transport:  # No further `connection_lost` follows.
+            self._loop.call_soon(self._end_session)
 
     def evict(self) -> None:
         """Close the connection at once, because the node's clients hold too much memory."""
@@ -315,7 +329,7 @@ class RedisConnection(asyncio.Protocol):
                     break
         finally:
             self._is_advancing = False
-        if self._is_running and self._wait_timer is None:
+        if not is_drained and self._wait_timer is None:
             self._wait_timer = self._loop.call_later(_WAITS_S, self._note_waiting)
         # This precedes the replies, because a client may stop sending as soon as it has them.
         if self._is_overdue and is_drained and not self.input_bytes:
@@ -334,22 +348,33 @@ class RedisConnection(asyncio.Protocol):
             self._finish()
 
     def _run(self, wave: Wave) -> None:
-        self._running = wave.calls
+        self._running, first = wave.calls, wave.calls[0].command
         if self.has_given_up:
             self._on_replies([CommandError(_GIVEN_UP, "TRYAGAIN")] * len(wave.calls))
+        elif first is not None and first.name in _FINAL_POPS and self._is_broken():
+            if first.name in _FINAL_BLOCKING_POPS:  # The later commands may rely on its wait.
+                self.hang_up()
+            self._on_replies([None])
         else:
             steps = wave.run(self.session, may_postpone=True)
             run = self._shared.driver.run(steps, self.session.caller, self._on_replies)
             self._wave_run = run if self._is_running else None
 
+    def _is_broken(self) -> bool:
+        return self._transport.is_closing() or has_failed(self._transport)
+
     def _note_waiting(self) -> None:
         self._wait_timer = None
-        if not self._is_running:
+        if not (self._is_running or self._waiting or self.input_bytes):
             return
-        if (left_s := self.active_at + _WAITS_S - monotonic()) > _WAITS_S / 10:
+        since = self.active_at if self._has_stayed else self._received_at
+        if (left_s := since + _WAITS_S - monotonic()) > _WAITS_S / 10:
             self._wait_timer = self._loop.call_later(left_s, self._note_waiting)
-        else:
-            self._is_waiting = not self._has_stopped_sending()
+        elif self._has_stayed:
+            self._is_waiting = self._is_running and not self._has_stopped_sending()
+        elif not self._has_stopped_sending():
+            self._has_stayed = True
+            self._note_waiting()
 
     def _has_stopped_sending(self) -> bool:
         return self.has_gone or has_stopped_sending(self._transport)
@@ -443,7 +468,7 @@ class RedisConnection(asyncio.Protocol):
 
     def _follow_up(self) -> None:
         """Write the replies, and start or schedule the work that waits for them."""
-        if self._has_hung_up or self._is_finished:
+        if self._has_hung_up or self._is_finished or self._outlives_transport:
             self.session.on_replied(is_lost=True)
         else:
             self._receipts.send(self._flush)
@@ -489,8 +514,8 @@ class RedisConnection(asyncio.Protocol):
             most = limits.client_bytes
         elif not self._ticket.is_released:
             most = _SLICE_BYTES
-        elif 2 * self._shared.partial_messages.buffered_bytes > limits.clients_bytes:
-            most = 0  # Reading ahead is optional, and must not get a connection evicted.
+        elif not self._may_read_ahead():
+            most = 0
         else:
             most = limits.client_bytes if self._is_overdue else READ_AHEAD_BYTES
         should_pause = not is_drained and waiting > most
@@ -499,6 +524,11 @@ class RedisConnection(asyncio.Protocol):
         elif self._timer is None:
             self._set_timer("it keeps sending commands without reading any reply")
         self._pause_reading(should_pause)
+
+    def _may_read_ahead(self) -> bool:
+        """Return whether memory is plentiful. Reading ahead must not get a connection evicted."""
+        most = self.session.host.limits.clients_bytes
+        return 2 * self._shared.partial_messages.buffered_bytes <= most
 
     def _pause_reading(self, should_pause: bool) -> None:
         if should_pause != self._is_read_paused and not self._transport.is_closing():
@@ -531,6 +561,27 @@ class RedisConnection(asyncio.Protocol):
         self.push(http_error(web_port) if is_http else error_line(f"Protocol error: {error}"))
         self.is_closing = self._has_dropped_input = True
 
+    def _read_remaining_input(self) -> None:
+        """Take the input that the kernel still holds, before the transport closes the socket."""
+        transport, most = self._transport, self.session.host.limits.client_bytes
+        receiver = transport if isinstance(transport, TlsTransport) else self
+        for data in remaining_input(transport):
+            if self.is_closing or self.input_bytes > most or not self._may_read_ahead():
+                break
+            receiver.data_received(data)
+
+    def _end_session(self) -> None:
+        if self._has_ended:
+            return
+        self.is_closing = self._is_finished = self._has_ended = True
+        self.session.interrupt()
+        self._drop_input()
+        self._set_timer(None)
+        self._ticket.release()
+        if self.session.login is not None:
+            self.session.login.close()
+        self._on_closed(self)
+
     def _drop_input(self) -> None:
         self._backlog, self._parser, self._waiting = bytearray(), CommandParser(), []
         self.session.transaction = None
@@ -546,6 +597,9 @@ class RedisConnection(asyncio.Protocol):
         are on their way. In that case the node only stops writing, and discards further input.
         """
         if self._is_finished:
+            return
+        if self._outlives_transport:
+            self.abort()
             return
         self._receipts.on_closing()
         if self._receipts.awaits_acknowledgement:
