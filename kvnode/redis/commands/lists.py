@@ -32,7 +32,7 @@ from kvnode.redis.typed.homes import Procedure
 from kvnode.redis.typed.keys import TypedKey
 from kvnode.redis.typed.lists import procedures, pushes, removals, takers
 from kvnode.redis.typed.lists.claims import POP_ITEMS_MAX
-from kvnode.redis.typed.lists.loans import call_list, may_borrow
+from kvnode.redis.typed.lists.loans import borrow_if_alone, call_list, may_borrow
 from kvnode.redis.typed.summaries import SKIP_COST
 from kvproto.formats.reasons import Reason
 
@@ -105,7 +105,7 @@ def linsert(session: Session, arguments: list[bytes]) -> Steps[Reply]:
         raise syntax_error()
     _require_storable(session, arguments[4:])
     is_after = b"1" * (where == b"AFTER")
-    return _call(session, arguments[1], procedures.list_insert, is_after, *arguments[3:])
+    return _edit(session, arguments[1], procedures.list_insert, is_after, *arguments[3:])
 
 
 @_deciding("LSET", 4, differences=SKIP_COST)
@@ -115,7 +115,7 @@ def lset(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     if integer_or_none(index) is None and not (yield from llen(session, arguments)):
         raise CommandError("no such key", reason=Reason.NO_SUCH_INDEX)
     _require_storable(session, [item])
-    yield from _call(session, key, procedures.list_set, b"%d" % integer(index), item)
+    yield from _edit(session, key, procedures.list_set, b"%d" % integer(index), item)
     return OK
 
 
@@ -204,7 +204,7 @@ def _rank(argument: bytes) -> int:
 def lrem(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove copies of an item from a list, and return their number."""
     count = b"%d" % integer(arguments[2])
-    return _call(session, arguments[1], removals.list_remove, count, arguments[3])
+    return _edit(session, arguments[1], removals.list_remove, count, arguments[3])
 
 
 @_merging("LTRIM", 4)
@@ -383,6 +383,12 @@ def _move(
 
 def _call(session: Session, key: bytes, procedure: Procedure, *arguments: bytes) -> Steps[Any]:
     return call_list(session, _used(session, key), procedure, list(arguments))
+
+
+def _edit(session: Session, key: bytes, procedure: Procedure, *arguments: bytes) -> Steps[Any]:
+    """Run a procedure that cannot be repeated, at this node if possible."""
+    yield from borrow_if_alone(session, _used(session, key))
+    return (yield from call_list(session, key, procedure, list(arguments)))
 
 
 def _used(session: Session, key: bytes) -> bytes:

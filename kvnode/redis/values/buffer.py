@@ -498,7 +498,8 @@ class WriteBuffer:
         if self.may_restart and is_losing_latch(self.session):
             raise StartAgain
         if (self.uses_reads or self.is_run) and has_lost_latch(self.session):
-            raise CommandError(_LOST_LATCH, "TRYAGAIN")
+            error = CommandError(_LOST_LATCH, "TRYAGAIN")
+            raise uncertain(error) if self.has_stored else error
 
 
 def buffered(new_buffer: Callable[[], WriteBuffer], attempt: Callable[[], Steps[T]]) -> Steps[T]:

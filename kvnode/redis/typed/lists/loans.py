@@ -1,4 +1,7 @@
-"""Lets a transaction or a script work on a list at its own node, so that its writes can wait.
+"""Lets a command work on a list at its own node.
+
+A transaction or a script does so because its writes must wait in its buffer. LREM, LTRIM, LSET and
+LINSERT do so because they could not be repeated if the home failed while it was running them.
 
 The list's home cannot see a buffer. A command that has the list to itself therefore *borrows* a
 copy of the home's memory, and runs the list's procedures with that copy. After its commit it
@@ -75,6 +78,23 @@ def memory_of(session: Session, key: bytes) -> AbstractContextManager[ListMemory
     return session.host.lists.use(session.keyspace, key)
 
 
+def borrow_if_alone(session: Session, key: bytes, longer_than: int = -1) -> Steps[bool]:
+    """Borrow a list for a single command with an exclusive latch, if that excludes all others.
+
+    Return False if the home has found that the list is too short for the command to change it.
+
+    Raises:
+        CommandError: No home has answered, or the home is still counting the list.
+    """
+    if (buffer := buffer_of(session)) is None or buffer.is_exclusive:
+        return True
+    buffer.is_exclusive = buffer.uses_reads = True
+    if not may_borrow(session):
+        return True
+    yield from _request_loan(session, key, buffer, [b"%d" % longer_than])
+    return (session.keyspace, key) in buffer.loans
+
+
 def borrow(session: Session, key: bytes) -> Steps[Borrowed]:
     """Borrow a list, unless the command has done so. It must be one that `may_borrow`.
 
@@ -84,13 +104,21 @@ def borrow(session: Session, key: bytes) -> Steps[Borrowed]:
     buffer = buffer_of(session)
     assert buffer is not None
     if (name := (session.keyspace, key)) not in buffer.loans:
-        caller = replace(session, whole=None)
-        number, *state = yield Unbuffered(call_home(caller, key, list_lend, []))
-        buffer.loans[name] = borrowed = Borrowed(number, ListMemory(changes=Counter()))
-        _unpack(borrowed.memory, state)
-        buffer.on_end.append(partial(_give_back, caller, key, borrowed, buffer))
+        yield from _request_loan(session, key, buffer, [])
     result: Borrowed = buffer.loans[name]
     return result
+
+
+def _request_loan(
+    session: Session, key: bytes, buffer: WriteBuffer, arguments: list[bytes]
+) -> Steps[None]:
+    caller = replace(session, whole=None)
+    if reply := (yield Unbuffered(call_home(caller, key, list_lend, arguments))):
+        number, *state = reply
+        borrowed = Borrowed(number, ListMemory(changes=Counter()))
+        buffer.loans[session.keyspace, key] = borrowed
+        _unpack(borrowed.memory, state)
+        buffer.on_end.append(partial(_give_back, caller, key, borrowed, buffer))
 
 
 def _give_back(
@@ -111,13 +139,20 @@ def _give_back(
 
 
 @home_procedure(reads=True)
-def list_lend(session: Session, key: bytes, _: list[bytes]) -> Steps[Reply]:
-    """Return the number of a new loan, followed by the list's memory."""
+def list_lend(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Reply]:
+    """Return the number of a new loan, followed by the list's memory.
+
+    With an argument, the list must be counted, and the reply is None unless it is longer than that.
+    """
     with session.host.lists.use(session.keyspace, key) as memory:
-        home = HomeList(session, key, memory, writes=True)
+        home = HomeList(session, key, memory, writes=True, needs_count=bool(arguments))
         try:
             yield from home.open()
             yield from resolve_claims(home)
+            if arguments:
+                home.require_counted()
+                if home.memory.length <= int(arguments[0]):
+                    return None
         except WrongType:  # The borrower may have deleted the key.
             memory.invalidate()
         if memory.in_flight:  # An item is being requeued, which takes no latch.

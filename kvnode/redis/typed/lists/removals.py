@@ -7,6 +7,7 @@ from typing import Any
 
 from kvnode.core.messages.events import Failure, Outcome
 from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps, error_of
+from kvnode.redis.protocol.arguments import INT64_MAX
 from kvnode.redis.protocol.replies import CommandError, Reply
 from kvnode.redis.state import list_entries
 from kvnode.redis.state.key_queues import await_turn
@@ -15,7 +16,7 @@ from kvnode.redis.state.terms import REMOVALS_PER_REQUEST
 from kvnode.redis.typed.keys import Member
 from kvnode.redis.typed.lists import claims
 from kvnode.redis.typed.lists.home import ITEMS_PER_COMMIT, HomeList, Walk
-from kvnode.redis.typed.lists.loans import call_list
+from kvnode.redis.typed.lists.loans import borrow_if_alone, call_list
 from kvnode.redis.typed.lists.passes import PAGE_ITEMS
 from kvnode.redis.typed.lists.procedures import FIRST_SEARCH_ITEMS, divide, on_list
 from kvnode.redis.values.buffer import in_one_commit, is_upgraded
@@ -71,12 +72,18 @@ def trim(session: Session, key: bytes, indexes: list[bytes]) -> Steps[None]:
     Raises:
         CommandError: The key has another type, or a request failed.
     """
-    if (rest := session.terms.rest) is None or not is_upgraded(session.host):
-        yield from call_list(session, key, list_trim, indexes)
-    else:
-        most = b"%d" % REMOVALS_PER_REQUEST
-        reply: Any = yield from call_list(session, key, list_trim, [*indexes, most])
+    rest = session.terms.rest
+    limit = [b"%d" % REMOVALS_PER_REQUEST] if rest and is_upgraded(session.host) else []
+    reply: Any = None
+    if (yield from borrow_if_alone(session, key, _longest_unchanged(*map(int, indexes)))):
+        reply = yield from call_list(session, key, list_trim, [*indexes, *limit])
+    if rest is not None:
         rest.arguments = reply or ()
+
+
+def _longest_unchanged(start: int, stop: int) -> int:
+    """Return the length of the longest list from which a trim removes nothing."""
+    return max(0, min(-start or INT64_MAX, stop + 1 or INT64_MAX))
 
 
 @on_list(writes=True)
