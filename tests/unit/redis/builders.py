@@ -8,6 +8,7 @@ from typing import Any, Self, cast
 
 from argon2 import PasswordHasher
 
+from kvnode.core.requests.latches.requester import Protection, _protect
 from kvnode.core.requests.latches.table import LatchTable
 from kvnode.core.ring.rights import User
 from kvnode.core.ring.topology import Topology
@@ -183,6 +184,12 @@ def lose_latches(monkeypatch) -> None:
     monkeypatch.setattr(LatchTable, "_is_grantable", lambda self, request: True)
     monkeypatch.setattr(KeyLines, "join", lambda *_: True)
     monkeypatch.setattr(KeyLines, "leave", lambda *_, **__: None)
+
+
+def lose_held_latches(site: RedisSite) -> None:
+    """Make the running commands find that their latches are lost."""
+    for hold in site.node.latches.holds:
+        _protect(hold, Protection.LOST)
 
 
 def on_a_node(test: Callable[[RedisSite], Awaitable[None]], *arguments: Any, **limits: Any) -> None:

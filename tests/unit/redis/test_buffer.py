@@ -5,7 +5,6 @@ import random
 
 import pytest
 
-from kvnode.core.requests.latches.requester import Protection, _protect
 from kvnode.redis.isolation import runs, scripts
 from kvnode.redis.procedures.steps import wait
 from kvnode.redis.values import buffer, commits
@@ -14,7 +13,7 @@ from kvnode.runtime.clock import now_us
 from kvproto.formats.conditional import Action
 from kvproto.formats.reserved import HIDDEN_KEY_MARK
 from tests.support.clients.resp import Error, packed
-from tests.unit.redis.builders import PATIENT, fails
+from tests.unit.redis.builders import PATIENT, fails, lose_held_latches
 from tests.unit.runtime.builders import until
 
 pytestmark = pytest.mark.site(**PATIENT)
@@ -63,11 +62,6 @@ def before_command(monkeypatch, name, action):
         return (yield from run_alone(session, arguments))
 
     monkeypatch.setattr(scripts, "run_alone", run)
-
-
-def lose_held_latches(site):
-    for hold in site.node.latches.holds:
-        _protect(hold, Protection.LOST)
 
 
 SET_UP = (
