@@ -19,7 +19,7 @@ from kvnode.redis.typed.lists.home import ITEMS_PER_COMMIT, HomeList, Walk
 from kvnode.redis.typed.lists.loans import borrow_if_alone, call_list
 from kvnode.redis.typed.lists.passes import PAGE_ITEMS
 from kvnode.redis.typed.lists.procedures import FIRST_SEARCH_ITEMS, divide, on_list
-from kvnode.redis.values.buffer import in_one_commit, is_upgraded
+from kvnode.redis.values.buffer import in_one_commit, is_upgraded, undoes_writes
 from kvproto.formats.conditional import Verdict
 
 
@@ -39,7 +39,7 @@ def list_remove(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
                         removed += yield from _delete_if_unchanged(home, walk, matches[:room])
                         del matches[:room]
     except CommandError as error:
-        raise _partial(error, removed) from None
+        raise _partial(home, error, removed) from None
     if removed:
         yield from home.after_removal()
     return removed
@@ -62,7 +62,7 @@ def _delete_if_unchanged(home: HomeList, walk: Walk, items: list[Member]) -> Ste
             walk.forget([item.name])
             removed += 1
     if errors:
-        raise _partial(max(errors, key=lambda error: error.code == "UNCERTAIN"), removed)
+        raise _partial(home, max(errors, key=lambda error: error.code == "UNCERTAIN"), removed)
     return removed
 
 
@@ -124,7 +124,7 @@ def list_trim(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
                 if found:
                     yield from delete_found()
     except CommandError as error:
-        raise _partial(error, removed) from None
+        raise _partial(home, error, removed) from None
     if removed:
         yield from home.after_removal()
     if removed < left + right or (left, right) == (parts.left, parts.right):
@@ -168,7 +168,7 @@ def _delete(home: HomeList, names: list[bytes]) -> Steps[None]:
             end(name)
 
 
-def _partial(error: CommandError, removed: int) -> CommandError:
-    if not removed or error.code == "UNCERTAIN":
+def _partial(home: HomeList, error: CommandError, removed: int) -> CommandError:
+    if not removed or error.code == "UNCERTAIN" or undoes_writes(home.session, error):
         return error
     return CommandError(f"the command has removed only some of the items: {error}", "UNCERTAIN")
