@@ -58,6 +58,15 @@ Its reply consists of bytes, integers, None and lists of these. It may raise Com
 ProcedureT = TypeVar("ProcedureT", bound=Procedure)
 
 
+class StillCounting(CommandError):
+    """A procedure needs the length of a list, and has changed nothing."""
+
+    TEXT: Final = "a node is counting the list's items, as after a failure or a restart: try again"
+
+    def __init__(self) -> None:
+        super().__init__(self.TEXT, "TRYAGAIN")
+
+
 class Registered(NamedTuple):
     """A procedure, with the options of `home_procedure`."""
 
@@ -307,6 +316,8 @@ def _parse_response(data: bytes) -> HomeResponse:
 def _error_in(response: HomeResponse) -> CommandError:
     if response.code == "WRONGTYPE":
         return WrongType()
+    if response.message == StillCounting.TEXT:
+        return StillCounting()
     cause = next((each for each in ErrorCode if each == response.cause), None)
     reason = decode_reason(response.reason)
     return CommandError(response.message, response.code, cause, reason)

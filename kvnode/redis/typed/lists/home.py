@@ -25,9 +25,11 @@ from kvnode.redis.state.key_queues import await_turn
 from kvnode.redis.state.list_entries import FIRST, LAST, after, distance, offset_of
 from kvnode.redis.state.list_memory import ListMemory, Watch
 from kvnode.redis.state.session import Session
+from kvnode.redis.typed.homes import StillCounting
 from kvnode.redis.typed.keys import Member, Span, TypedKey
 from kvnode.redis.typed.lists import passes
 from kvnode.redis.typed.summaries import SCANNED_MEMBERS, Inquiry
+from kvnode.redis.values.buffer import is_upgraded
 from kvnode.redis.values.commits import COMMIT_WRITES_MAX
 from kvnode.redis.values.headers import header_write, retire
 from kvnode.redis.values.stored import generation_of
@@ -36,13 +38,12 @@ from kvproto.formats.reasons import Reason
 from kvproto.formats.timestamps import LOGICAL_BITS, ms_of_hlc
 from kvproto.policy.command_retries import CALL_ID_BYTES
 
-STILL_COUNTING = "the list has a new home, which is still counting its items: try again"
 ITEMS_PER_COMMIT = COMMIT_WRITES_MAX - 1
 """The header is written with them."""
 _MARK_TICKS = 64
 _PASS_POLL_S = 0.1
 _SHORT_PASS_MS = 250
-"""A command that can do without the length waits only for a pass that is younger than this."""
+"""A command holds its latch, so it waits at the home only for a pass that is younger than this."""
 _STRAYS = 32
 """So many items may have been requeued or stored late in front of a claim."""
 _SLOW_PAGE_MS = 50
@@ -66,7 +67,7 @@ class HomeList:
         memory: The home's memory of the list, or a borrowed copy.
         writes: As for `TypedKey`.
         is_push: Whether the command only adds items.
-        needs_count: Whether it waits for the length of a long list that the home has not counted.
+        needs_count: Whether it needs the list's exact length.
     """
 
     def __init__(
@@ -201,9 +202,9 @@ class HomeList:
             self.memory.invalidate()
 
     def require_counted(self) -> None:
-        """Raise CommandError unless the memory covers the whole list."""
+        """Raise StillCounting unless the memory covers the whole list."""
         if not self.memory.is_counted:
-            raise CommandError(STILL_COUNTING, "TRYAGAIN")
+            raise StillCounting
 
     def _check_watermark(self) -> None:
         memory, watermark, generation = self.memory, self.key.watermark, generation_of(self.session)
@@ -256,10 +257,11 @@ class HomeList:
     def _await_count(self) -> Steps[None]:
         memory = self.memory
         ends_ms = self.host.wall_ms() + self.host.limits.timeout_ms // 2
+        may_leave = not self._needs_count or is_upgraded(self.host)  # 0.8.0 does not ask again.
         while not memory.is_counted:
             passes.start_pass(self.session, self.key.key, memory)
             is_long = self.host.wall_ms() - memory.pass_began_ms >= _SHORT_PASS_MS
-            if is_long and memory.pass_pages > 1 and not self._needs_count:
+            if is_long and memory.pass_pages > 1 and may_leave:
                 return
             yield from self._await_pass()
             if memory.pass_error is not None and not memory.is_counted:

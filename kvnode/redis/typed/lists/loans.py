@@ -17,22 +17,29 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
-from kvnode.redis.procedures.steps import Steps, Unbuffered, as_node
+from kvnode.redis.procedures.steps import Steps, Unbuffered, as_node, sleep
 from kvnode.redis.protocol.replies import CommandError, Reply, WrongType
 from kvnode.redis.state.list_memory import ListMemory, Loan
 from kvnode.redis.state.session import Session
-from kvnode.redis.typed.homes import PROCEDURES, Procedure, call_home, home_procedure
+from kvnode.redis.typed.homes import PROCEDURES, Procedure, StillCounting, call_home, home_procedure
 from kvnode.redis.typed.keys import Member
 from kvnode.redis.typed.lists.claims import resolve_claims
 from kvnode.redis.typed.lists.home import HomeList
 from kvnode.redis.values.buffer import WriteBuffer, buffer_of
+from kvnode.redis.values.latching import end_of_wait_us, may_wait, without_latches
+from kvnode.runtime.clock import now_us
 
+T = TypeVar("T")
+
+_COUNT_POLL_S = 0.1
 _NUMBERS = ("generation", "watermark", "judged_ms", "created", "retired", "newest", "length")
 """The fields of a memory that travel as digits. Nodes rely on their order."""
 
@@ -67,7 +74,27 @@ def call_list(
     if may_borrow(session) and (is_changed or not PROCEDURES[procedure.__name__].reads):
         yield from borrow(session, key)
         return (yield from as_node(procedure(session, key, arguments)))
-    return (yield from call_home(session, key, procedure, arguments))
+    call = partial(call_home, session, key, procedure, arguments)
+    return (yield from _once_counted(session, call))
+
+
+def _once_counted(session: Session, call: Callable[[], Steps[T]]) -> Steps[T]:
+    """Repeat a call until the home has counted the list. Pushes and pops go on meanwhile.
+
+    A command that cannot release its latches holds those up, and so gives up sooner.
+    """
+    latches, until_us = session.latches, 0
+    while True:
+        try:
+            return (yield from call())
+        except StillCounting:
+            may_release = session.may_block and latches.is_alone and len(latches.names) == 1
+            soon_us = math.inf if may_release else now_us() + 500 * session.host.limits.timeout_ms
+            until_us = until_us or int(min(end_of_wait_us(session), soon_us))
+            if not may_wait(session, until_us):
+                raise
+        pause = sleep(_COUNT_POLL_S)
+        yield from without_latches(session, pause) if may_release else pause
 
 
 def memory_of(session: Session, key: bytes) -> AbstractContextManager[ListMemory]:
@@ -91,7 +118,8 @@ def borrow_if_alone(session: Session, key: bytes, longer_than: int = -1) -> Step
     buffer.is_exclusive = buffer.uses_reads = True
     if not may_borrow(session):
         return True
-    yield from _request_loan(session, key, buffer, [b"%d" % longer_than])
+    request = partial(_request_loan, session, key, buffer, [b"%d" % longer_than])
+    yield from _once_counted(session, request)
     return (session.keyspace, key) in buffer.loans
 
 

@@ -261,6 +261,24 @@ async def test_a_redis_push_waits_for_its_length_without_holding_up_the_pops(sit
     assert await pushing == BACKLOG
 
 
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [("LLEN k", BACKLOG - 1), ("LINDEX k 0", b"1"), ("LREM k 1 7", 1), ("LTRIM k 0 9", b"OK")],
+)
+async def test_a_command_waits_for_the_count_without_holding_up_the_pops(
+    site, stall_count, command, expected
+):
+    redis = site.connect()
+    await redis("RPUSH", "k", *range(BACKLOG))
+    await replace_home(site)
+    let_count_end, requests = stall_count(), record_requests(site)
+    waiting = asyncio.ensure_future(site.connect()(command))
+    await until(lambda: any(type(each) is ScanRequest for each in requests))
+    assert (await redis("LPOP", "k"), waiting.done()) == (b"0", False)
+    let_count_end()
+    assert await waiting == expected
+
+
 @pytest.mark.parametrize("is_alternating", [False, True])
 async def test_a_home_that_returns_to_a_long_list_finds_the_pushes_of_the_other_home(
     site, is_alternating
