@@ -123,10 +123,10 @@ def smove(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 @command(
     "SPOP", -2, keys=ONE_KEY, roles=READS_AND_WRITES, availability=Availability.MAJORITY,
     is_run_if=has_count_above_one,
-    differences="Each member goes to at most one caller. After an UNCERTAIN error, members may "
-    "have been removed that nobody has received. If replicas become unreachable halfway, the reply "
-    "can have fewer members than the set could give. The choice is random, but not exactly "
-    "uniform.",
+    differences="Each member goes to at most one caller. After an UNCERTAIN error or a client's "
+    "timeout, members may have been removed that nobody has received. If replicas become "
+    "unreachable halfway, the reply can have fewer members than the set could give. The choice is "
+    "random, but not exactly uniform.",
 )  # fmt: skip
 def spop(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove random members from a set, and return them."""

@@ -25,8 +25,8 @@ from kvnode.redis.typed.zsets.layout import Scored
 from kvnode.redis.typed.zsets.pops import pop, popped_earlier
 
 _AT_MOST_ONCE: Final = (
-    "A member goes to at most one taker, and can be lost if a node fails during the command. After "
-    "a failure, the reply can have fewer members than asked. "
+    "A member goes to at most one taker, and can be lost if a node fails or the client times out "
+    "during the command. After a failure, the reply can have fewer members than asked. "
     "If new members land among those popped in the last minute or two, its time grows with these."
 )
 _BLOCKS: Final = f"{_AT_MOST_ONCE} Waiting clients are not served in the order of their arrival."
