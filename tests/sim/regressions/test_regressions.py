@@ -26,15 +26,16 @@ from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.proofs import UnprovenPartitions
 from kvnode.core.replica.space import Space
 from kvnode.core.replica.tombstones import ReapedRecord
+from kvnode.core.requests.quorum import replication
 from kvnode.core.requests.quorum.admission import Admission, AdmissionDecision
 from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.requests.quorum.read import Effects, Phase, ReadOp
-from kvnode.core.requests.quorum.replication import Replication
 from kvnode.core.requests.quorum.replies import ReadReplies
 from kvnode.core.requests.quorum.write_coordinator import WriteCoordinator
 from kvnode.core.tasks.steps import Sleep, Steps
 from kvnode.core.versions import resolve
 from kvnode.core.versions.dvvset import Record, Version
+from kvnode.redis.typed.lists import pushes
 from kvnode.runtime.clients.service import ClientService
 from kvnode.runtime.peers import incarnations, known_peers
 from kvnode.runtime.pump import BLOCKED
@@ -172,7 +173,8 @@ def _only_the_first_page_of_peers_is_loaded() -> list[Place]:
 
 
 def _a_node_without_space_stays_the_home() -> list[Place]:
-    return [(Space, "is_scarce", lambda self, node: False)]
+    """The repeat of a push would hide that fault, so it is reverted too."""
+    return [(Space, "is_scarce", lambda self, node: False), (pushes, "may_borrow", lambda _: True)]
 
 
 def _a_direct_read_does_not_wait_for_the_sync() -> list[Place]:
@@ -205,7 +207,7 @@ def _a_node_is_proven_where_it_is_no_replica() -> list[Place]:
 
 
 def _a_coordinator_that_is_behind_counts_at_once() -> list[Place]:
-    return [(Replication, "_needs_hinted_writes", lambda self, op: False)]
+    return [(replication, "_need_hinted_writes", lambda writes: False)]
 
 
 def _a_probation_outlasts_other_failures() -> list[Place]:

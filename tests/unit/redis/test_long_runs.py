@@ -8,6 +8,7 @@ from kvnode.core.ring.features import PeerLevels
 from kvnode.redis.isolation import runs, scripts
 from kvnode.redis.lua import workers
 from kvnode.redis.procedures.steps import sleep
+from kvnode.redis.server import connection
 from kvnode.redis.typed.keys import TypedKey
 from kvnode.redis.typed.lists.home import HomeList
 from kvnode.redis.values import leases
@@ -92,13 +93,14 @@ async def test_the_items_that_a_long_run_has_popped_are_not_served_again(
     ("use", "left"), [("redis.call('sadd', 's', item)", [[], [b"a"]]), ("", [[b"a"], []])]
 )
 @pytest.mark.site(**PATIENT)
-async def test_an_item_is_in_one_place_after_the_client_of_its_script_has_given_up(
+async def test_an_item_is_in_one_place_after_the_client_of_its_script_has_left(
     site, monkeypatch, use, left
 ):
     redis, caller = site.connect(), site.connect()
     await redis("RPUSH", "k", "a")
     delay(monkeypatch, scripts, "run_alone", 0.05)
     monkeypatch.setattr(runs, "LONG_SCRIPT_MS", 60_000)
+    monkeypatch.setattr(connection, "_WAITS_S", 60)  # The client counts as leaving at once.
     caller.send(packed("EVAL", f"local item = redis.call('lpop', 'k') {use} return item", 0))
     await until(lambda: site.node.latches.holds)
     caller.close()
