@@ -491,7 +491,8 @@ def _removals(name: str, document: Document) -> tuple[list[str], list[Plot]]:
         f"Each key has {document['settings']['members']:,} members, and the stream a tenth of\n"
         "that. Each removal runs once, with the scrub turned off. The Python client then writes\n"
         "to the key, reads its first page, counts it, and removes one member. Its calls have the\n"
-        "default timeout of 5 s, and the Redis client waits for five minutes.\n"
+        "default timeout of 5 s, which applies to each group of a large removal. The Redis client\n"
+        "waits for five minutes. `LPOP` takes at most 10,000 items.\n"
     )
     lines = [_heading("Removing many members"), about]
     return [*lines, *_markdown_tables([removals.table(document)])], []

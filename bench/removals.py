@@ -18,13 +18,13 @@ from typing import Any, NamedTuple, TypeAlias
 from bench import cluster
 from bench.data_types import ADDS, Connection
 from bench.filled import let_rest
+from bench.report import FORMAT
 from bench.target import BenchError, Target
 from kvclient import Client, KVError
 from kvclient.testing.ports import Ports
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.core.ring.topology import Durability
 
-FORMAT = 1
 _FILLED_AT_ONCE = 1_000
 _WARM_UPS = 3
 _STREAM_SHARE = 10

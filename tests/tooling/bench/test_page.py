@@ -24,6 +24,7 @@ from bench import (
     overload,
     page,
     regions,
+    removals,
     report,
     scale_out,
     single,
@@ -204,6 +205,13 @@ def test_joins_and_refills_become_a_section(
 def test_reclaimed_space_becomes_a_section(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(space, "removals", lambda *_: [{"removal": "delete", "MB after": 3}])
     assert "| delete | 3 |" in page_of(["space"], tmp_path)
+
+
+def test_removals_become_a_section(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    row = {"removal": "DEL set", "client": "Redis", "ms": [1, 2, 3, 4, "Timeout after 5"]}
+    monkeypatch.setattr(removals, "measure", lambda *_: [row])
+    text = page_of(["removals", "--dir", str(tmp_path)], tmp_path)
+    assert "| DEL set | Redis | 1 | 2 | 3 | 4 | Timeout after 5 |" in text
 
 
 def test_a_busy_key_becomes_a_section(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
