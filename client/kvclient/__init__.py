@@ -34,6 +34,11 @@ from kvclient._api.containers.sorted_sets import RemoteSortedSet
 from kvclient._api.exports import publish as _publish
 from kvclient._api.keyspace import Keyspace, SessionClient, TypedKeyspace
 from kvclient._api.lease import Lease
+from kvclient._api.tables.async_query import AsyncQuery
+from kvclient._api.tables.async_table import AsyncTable
+from kvclient._api.tables.definitions import Index
+from kvclient._api.tables.query import Query
+from kvclient._api.tables.table import Table
 from kvclient._base.ttl import ExpiresAt
 from kvclient._calls.async_scan_iterators import AsyncListing
 from kvclient._calls.feed_results import Change, ChangePage
@@ -49,6 +54,7 @@ from kvclient.errors import (
     CorruptData,
     CursorExpired,
     DecodeError,
+    IndexIncomplete,
     InvalidRequest,
     KVError,
     LockLost,
@@ -68,12 +74,14 @@ from kvclient.errors import (
     WrongType,
 )
 from kvclient.results import (
+    BuildProgress,
     Claimed,
     Confidence,
     Conflict,
     Explain,
     Latest,
     Metrics,
+    Page,
     Record,
     ReplicaReport,
     Row,
@@ -93,15 +101,18 @@ __all__ = [
     "AsyncKeyspace",
     "AsyncLease",
     "AsyncListing",
+    "AsyncQuery",
     "AsyncRemoteHash",
     "AsyncRemoteHyperLogLog",
     "AsyncRemoteList",
     "AsyncRemoteSet",
     "AsyncRemoteSortedSet",
     "AsyncSessionClient",
+    "AsyncTable",
     "AsyncTypedCollection",
     "AsyncTypedKeyspace",
     "Bounds",
+    "BuildProgress",
     "Change",
     "ChangeCancelled",
     "ChangePage",
@@ -121,6 +132,8 @@ __all__ = [
     "ExpiresAt",
     "Explain",
     "HintLedger",
+    "Index",
+    "IndexIncomplete",
     "InvalidRequest",
     "KVError",
     "Keyspace",
@@ -135,9 +148,11 @@ __all__ = [
     "MultipleValues",
     "NodePlan",
     "Overloaded",
+    "Page",
     "PartialFailure",
     "PermissionDenied",
     "Plan",
+    "Query",
     "Record",
     "Region",
     "RemoteHash",
@@ -155,6 +170,7 @@ __all__ = [
     "StalePlan",
     "Status",
     "StorageFull",
+    "Table",
     "Timeout",
     "Topology",
     "Transfer",

@@ -20,6 +20,16 @@ TIMEOUT_S = 3600.0
 """The maximum timeout of a call, in seconds. Longer timeouts are reduced to it."""
 TTL_S = 3.2e9
 """The maximum TTL in seconds, about a century."""
+PAGE_ITEMS = 10_000
+"""The maximum size of a `page`."""
+RECORD_ID_BYTES = 1024
+"""The maximum length of the id of a table's record."""
+TABLE_INDEXES = 32
+"""The maximum number of indexes of a table."""
+INDEX_VALUES = 1_000
+"""The maximum number of values that a record has in one index."""
+INDEX_ORDER_BYTES = 1024
+"""The maximum length of a text by which an index is ordered."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -130,6 +130,12 @@ class CursorExpired(KVError):
     default_outcome = "not applied"
 
 
+class IndexIncomplete(KVError):
+    """A table's index is new or has changed, so it may lack records. Call `build_indexes` once."""
+
+    default_outcome = "not applied"
+
+
 class StalePlan(KVError):
     """The topology has changed since the plan was made. Request a new plan."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
 from kvproto.formats.timestamps import ms_of_hlc
 from kvproto.policy.usage import Usage
@@ -158,6 +158,42 @@ class Claimed(NamedTuple, Generic[KeyT, T]):
 
     key: KeyT
     value: T
+
+
+@dataclass(frozen=True, slots=True)
+class Page(Generic[T]):
+    """One page of a scan, of a collection or of a table's query.
+
+    Attributes:
+        items: The rows, as a loop would return them.
+        next: The token to pass as `after=` for the next page, or None if this is the last. It is
+            safe in a URL, and works in any process.
+    """
+
+    items: list[T]
+    next: str | None
+
+    if not TYPE_CHECKING:
+
+        def __bool__(self) -> bool:
+            raise TypeError("testing a page is ambiguous: test page.items or page.next")
+
+
+@dataclass(frozen=True, slots=True)
+class BuildProgress:
+    """How far one call of a table's `build_indexes` has come.
+
+    Attributes:
+        records: The records that it has checked.
+        indexed: Those of them that lacked an entry, and have got it.
+        removed: The stale entries that it has removed.
+        cursor: Pass this to `build_indexes` to continue here. It is "" once the build has ended.
+    """
+
+    records: int
+    indexed: int
+    removed: int
+    cursor: str
 
 
 class Row(NamedTuple):

@@ -537,7 +537,7 @@ class AsyncKeys(AsyncCaching, AsyncModifying, AsyncCounters, AsyncExpiry, AsyncI
     ) -> AsyncListing[RowT]:
         """Return the listing that fetches a scan's pages, and converts their entries to rows."""
         return AsyncListing(
-            position, lambda page: self._connection.page(page, timeout, position.ahead), convert
+            position, lambda page, ahead: self._connection.page(page, timeout, ahead), convert
         )
 
     def _keys_of(

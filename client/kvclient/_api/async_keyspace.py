@@ -1,18 +1,21 @@
-"""Keyspace handles: scans, collections, typed views and sessions."""
+"""Keyspace handles: scans, collections, tables, typed views and sessions."""
 
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
-from typing import Any, Never
+from collections.abc import AsyncIterator, Callable, Mapping
+from functools import partial
+from typing import Any, Never, cast, overload
 
 from kvclient._api.async_collection import AsyncCollection, AsyncTypedCollection
 from kvclient._api.async_commands import AsyncCommands
 from kvclient._api.async_feed import AsyncFeed
-from kvclient._api.async_keys import AsyncKeys
 from kvclient._api.async_typed import AsyncTypedKeys
 from kvclient._api.containers.async_handles import AsyncHandles
 from kvclient._api.mixins import AsyncRawAccess
+from kvclient._api.tables.async_store import AsyncScannedKeys
+from kvclient._api.tables.async_table import AsyncTable
+from kvclient._api.tables.definitions import Field, Index
 from kvclient._base.advice import hide_catch_alls, wrong_call
 from kvclient._calls import validation
 from kvclient._calls.async_feed_reader import read_page
@@ -29,7 +32,11 @@ from kvproto.formats.expiry import stored_expiry
 
 
 class AsyncKeyspace(
-    AsyncKeys, AsyncCommands, AsyncHandles[bytes, bytes], AsyncFeed[bytes, bytes], AsyncRawAccess
+    AsyncScannedKeys,
+    AsyncCommands,
+    AsyncHandles[bytes, bytes],
+    AsyncFeed[bytes, bytes],
+    AsyncRawAccess,
 ):
     """Reads, writes and scans the keys of one keyspace.
 
@@ -66,6 +73,45 @@ class AsyncKeyspace(
             InvalidRequest: The name is empty or too long.
         """
         return AsyncCollection(self._connection, self._name, self._session, key)
+
+    @overload
+    def table(
+        self, name: str, model: None = None, *, indexes: Mapping[str, Index] | None = None
+    ) -> AsyncTable[Any]: ...
+
+    @overload
+    def table(
+        self, name: str, model: type[T], *, indexes: Mapping[str, Index] | None = None
+    ) -> AsyncTable[T]: ...
+
+    def table(
+        self, name: str, model: type[T] | None = None, *, indexes: Mapping[str, Index] | None = None
+    ) -> AsyncTable[Any]:
+        """Return a table: records that can be found by their fields.
+
+        A table does not have to be created. Its first write or query stores the declarations of
+        the indexes. If it already has records, a new index needs one call of `build_indexes`.
+
+        Args:
+            name: Up to 64 letters, digits, `_`, `-` or `.`. A record's key is `NAME:ID`.
+            model: The class of the records, as for `as_model`. Without one, they are JSON.
+            indexes: An `Index` for each name that `find` is to take.
+
+        Returns:
+            A handle that shares the connection and the session. Making it sends no request.
+
+        Raises:
+            TypeError: pydantic cannot convert the model, or it has no such field as an index names.
+            InvalidRequest: The name of the table or of an index is invalid.
+        """
+        indexes = {} if indexes is None else indexes
+        if model is None:
+            return AsyncTable(self, name, JSON, indexes, Field.untyped)
+        value_format = self.as_model(model)._format  # noqa: SLF001 -- its own view
+        from kvclient._api.tables import model_fields  # noqa: PLC0415 -- it needs pydantic
+
+        field_of = partial(model_fields.model_field, cast("Any", model))
+        return AsyncTable(self, name, value_format, indexes, field_of)
 
     def as_text(self) -> AsyncTypedKeyspace[str]:
         """Return a view of this keyspace whose values are str, stored as UTF-8.
@@ -260,7 +306,7 @@ class AsyncKeyspace(
         request = validation.listing(
             self._name, pb.LIST_COLLECTIONS, r, consistency=consistency, prefix=prefix
         )
-        position = EntryPosition(request, cursor=cursor)
+        position = EntryPosition(request, limit=None, cursor=cursor)
         return self._listing(position, timeout, row)
 
     def items(

@@ -538,7 +538,7 @@ class Keys(Caching, Modifying, Counters, Expiry, ItemAccess):
     ) -> Listing[RowT]:
         """Return the listing that fetches a scan's pages, and converts their entries to rows."""
         return Listing(
-            position, lambda page: self._connection.page(page, timeout, position.ahead), convert
+            position, lambda page, ahead: self._connection.page(page, timeout, ahead), convert
         )
 
     def _keys_of(

@@ -5,22 +5,23 @@
 Invariants:
 - The change is applied at most once. A new attempt begins only after a ConditionFailed, and an
   uncertain write is resolved instead of repeated.
-- The application's function runs outside every `try`, so its errors reach the caller unchanged.
+- An error of the application's function reaches the caller unchanged.
+- A result that is not written, or such an error, comes only from a value that was committed.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, TypeAlias, cast
+from typing import Any, Generic, NamedTuple, TypeAlias, cast
 
 from kvclient._api.conditional import Conditional
 from kvclient._api.update_queue import UpdateTurn
 from kvclient._base.background import Modifier, result_of, sleep
-from kvclient._base.key_names import Name, describe
+from kvclient._base.key_names import describe
 from kvclient._base.randomness import RANDOM
 from kvclient._base.ttl import TTL
 from kvclient._calls import conditions, validation
@@ -40,10 +41,17 @@ _RESERVE = 0.25
 
 _FINAL = Reason.RECEIPT_LOST, Reason.NOT_RESOLVED_IN_TIME
 
-_Write: TypeAlias = Callable[[float], int]
+Write: TypeAlias = Callable[[float], int]
 """A conditional write or its `resolve`, which takes the timeout."""
-_State: TypeAlias = tuple[bytes | None, int]
-"""A key's stored value and its version, or None and 0 if it is absent."""
+
+
+class Found(NamedTuple):
+    """A key's stored value and its version, or None and 0 if it is absent."""
+
+    value: bytes | None
+    version: int
+    is_confirmed: bool = True
+    """Whether the value is known to be committed. A plain get can see one that later fails."""
 
 
 class Modifying(Conditional):
@@ -101,44 +109,44 @@ class Modifying(Conditional):
         """Run `modify` for values in a format. The typed views call this too."""
         validation.require_callable("change", change)
         validation.ttl_milliseconds(ttl)
-        modification = _Modification(
+        modification = Modification(
             keys=self,
             key=key,
-            name=(name := self._full_name(key)),
             value_format=value_format,
             change=change,
             ttl=ttl,
             keep_ttl=conditions.flag("keep_ttl", keep_ttl) or ttl is None,
-            default_s=self._connection.timeout_s,
-            queue=(id(self._connection), self._name, name),
         )
         return modification.modify(timeout)
 
 
 @dataclass(kw_only=True)
-class _Modification(Generic[T]):
-    """One call of `modify`, with its validated arguments."""
+class Modification(Generic[T]):
+    """One call of `modify`, with its validated arguments. A table overrides its requests."""
 
     keys: Conditional
     key: Key
-    name: Name
     value_format: Format[T]
     change: Callable[[T | None], Any]
     ttl: TTL
     keep_ttl: bool
-    default_s: float
-    queue: Hashable
-    """Identifies the connection and the key."""
+    always_writes: bool = False
+    """Whether a value is written even if it is unchanged."""
+
+    def __post_init__(self) -> None:
+        keys = self.keys
+        self._name = keys._full_name(self.key)  # noqa: SLF001 -- its own call
+        self._connection = keys._connection  # noqa: SLF001
 
     def modify(
-        self, timeout: float | None, pending: tuple[bytes | None, _Write] | None = None
+        self, timeout: float | None, pending: tuple[bytes | None, Write] | None = None
     ) -> T | None:
         """Return the new value. `pending` is an uncertain write to begin with, and its value."""
-        timeout_s = validation.timeout_seconds(timeout, self.default_s)
+        timeout_s = validation.timeout_seconds(timeout, self._connection.timeout_s)
         until, reserve_s = monotonic() + timeout_s, _RESERVE * timeout_s
-        if pending is not None and self._complete(*pending, until) is None:
+        if pending is not None and isinstance(self._complete(*pending, until), int):
             return self.value_format.decode_found(self.key, pending[0], None)
-        with closing(UpdateTurn(self.queue)) as turn:
+        with closing(UpdateTurn((id(self._connection), self.keys.name, self._name))) as turn:
             turn.wait(math.inf if timeout is None else until - reserve_s - monotonic())
             if timeout is None:
                 until = monotonic() + timeout_s
@@ -147,23 +155,29 @@ class _Modification(Generic[T]):
 
     def _attempts(self, turn: UpdateTurn, last_at: float, until: float) -> bytes | None:
         """Make attempts until one succeeds or `last_at` has passed, and return what it stored."""
-        known: _State | None = None
+        known: Found | None = None
         pauses = conflicts = 0
         while monotonic() < last_at:
-            old, version = known or self._read(until)
-            new = self._changed(old)
-            if new == old:
+            old = known or self._read(until)
+            try:
+                new = self._changed(old.value)
+            except Exception:
+                if known := self._correction(old, until):
+                    continue
+                raise
+            if new == old.value and (new is None or not self.always_writes):
+                if known := self._correction(old, until):
+                    continue
                 return new
             if monotonic() >= until:
                 raise self._timeout("its function was too slow")
-            if (failure := self._complete(new, self._write(new, version), until)) is None:
+            if isinstance(result := self._store(new, old, until), int):
                 return new
             conflicts += 1
             turn.note_progress()
             # A failure carries the key's state. Trying once more without a read is faster than
             # the winner's next call, which would otherwise keep winning.
-            if known is None and (failure.value is not None or not failure.version):
-                known = failure.value, failure.version
+            if known is None and (known := self._carried(result)):
                 continue
             pause_s = backoff(RANDOM.uniform, _FIRST_BACKOFF_S, _LONGEST_BACKOFF_S, pauses)
             sleep(max(0, min(pause_s, last_at - monotonic())))
@@ -176,14 +190,27 @@ class _Modification(Generic[T]):
 
     def _timeout(self, cause: str) -> Timeout:
         return Timeout(
-            f"{describe(self.name)} was not modified in time, because {cause}: try again, or pass "
+            f"{describe(self._name)} was not modified in time, because {cause}: try again, or pass "
             "a longer timeout",
             outcome="not applied",
         )
 
-    def _read(self, until: float) -> _State:
+    def _read(self, until: float) -> Found:
+        return self._read_latest(until)
+
+    def _read_latest(self, until: float) -> Found:
         latest = self.keys.get_latest(self.key, timeout=_left_s(until))
-        return (None, 0) if latest is None else (latest.value, latest.version)
+        return Found(None, 0) if latest is None else Found(latest.value, latest.version)
+
+    def _correction(self, found: Found, until: float) -> Found | None:
+        """Return the key's committed state, unless that is the one which was found."""
+        latest = found if found.is_confirmed else self._read_latest(until)
+        return None if latest.version == found.version else latest
+
+    def _carried(self, failure: ConditionFailed) -> Found | None:
+        """Return the key's state as a failure reports it. One from a receipt lacks the value."""
+        is_whole = failure.value is not None or not failure.version
+        return Found(failure.value, failure.version) if is_whole else None
 
     def _changed(self, stored: bytes | None) -> bytes | None:
         """Call the application's function. Return the value to store, or None to have none."""
@@ -201,7 +228,11 @@ class _Modification(Generic[T]):
                 return stored if encode(before) == encoded else encoded
         return encoded
 
-    def _write(self, value: bytes | None, version: int) -> _Write:
+    def _store(self, value: bytes | None, old: Found, until: float) -> ConditionFailed | int:
+        """Replace the version that was found. Return the new version, or the failure."""
+        return self._complete(value, self._write(value, old.version), until)
+
+    def _write(self, value: bytes | None, version: int) -> Write:
         if value is None:
             return lambda timeout: self.keys.delete_if(self.key, version=version, timeout=timeout)
         return lambda timeout: self.keys.put_if(
@@ -214,23 +245,21 @@ class _Modification(Generic[T]):
             timeout=timeout,
         )
 
-    def _complete(self, value: bytes | None, write: _Write, until: float) -> ConditionFailed | None:
-        """Run a write until its outcome is known. Return its failure, or None if it was applied."""
+    def _complete(self, value: bytes | None, write: Write, until: float) -> ConditionFailed | int:
+        """Run a write until its outcome is known. Return the new version, or the failure."""
         backoff_s = 0.0
         while True:
             try:
-                write(_left_s(until))
+                return write(_left_s(until))
             except ConditionFailed as failure:
                 return failure
             except Uncertain as error:
-                write = cast("_Write", error.resolver)
+                write = cast("Write", error.resolver)
                 if error.reason not in _FINAL and monotonic() + backoff_s >= until:
                     error.reason = Reason.NOT_RESOLVED_IN_TIME
                 if error.reason in _FINAL:
                     unrepeatable(error).resolver = partial(self.modify, pending=(value, write))
                     raise
-            else:
-                return None
             sleep(backoff_s)
             backoff_s = min(2 * backoff_s + _FIRST_BACKOFF_S, _LONGEST_BACKOFF_S)
 

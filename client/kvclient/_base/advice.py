@@ -31,11 +31,13 @@ _INSTEAD = {
     "expire pexpire expireat persist": "touch(key, ttl=seconds), with math.inf for no expiry",
     "pttl": "ttl(key), which returns seconds",
     "incrby decrby increment": "incr(key, by) or decr(key, by)",
-    "scan scan_iter values query": "keys(prefix=...) or items(prefix=...)",
+    "scan scan_iter values": "keys(prefix=...) or items(prefix=...)",
+    "query find": "table(name, indexes=...).find(...), or items(prefix=...)",
+    "page paginate get_paginator": "items().page(size, after=token), or the page() of any listing",
     "dbsize size": "count()",
     "clear flushdb flushall": "delete_many(keys), with keys() for all of them",
-    "select Table": "keyspace(name)",
-    "create_table": "create_keyspace(name, exist_ok=True)",
+    "select": "keyspace(name)",
+    "Table create_table create_index": "table(name, indexes=...), or keyspace(name)",
     "hset hget hgetall hdel hmget hmset hincrby": "hash(key), as in hash(key).put(field, value)",
     "sadd srem smembers sismember": "set(key), as in set(key).add(member)",
     "lpush rpush lpop rpop lrange llen": "list(key), as in list(key).append(value)",
@@ -53,6 +55,10 @@ _OPTIONS = {
         "version equals": "put_if() with that condition",
     },
     "keys": {"pattern match": "prefix=, which is literal and needs no *"},
+    "page": {
+        "cursor token next": "after=",
+        "reverse start end": "that option in range() or find(), before page()",
+    },
     "lock": {"blocking blocking_timeout": "wait=seconds, with 0 for a single attempt"},
     "acquire": {
         "blocking blocking_timeout timeout wait": (

@@ -26,6 +26,16 @@ async def async_collected(source: Any) -> Any:
     return [each async for each in source] if isinstance(source, AsyncIterable) else source
 
 
+def listed(rows: Iterable[T]) -> list[T]:
+    """Return the rows of a listing."""
+    return [*rows]
+
+
+async def async_listed(rows: AsyncIterable[T]) -> list[T]:
+    """Return the rows of a listing."""
+    return [each async for each in rows]
+
+
 def chunks(source: Any) -> Iterator[Any]:
     """Yield the source as it is."""
     yield source

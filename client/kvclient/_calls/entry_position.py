@@ -16,14 +16,14 @@ _LENGTH_BYTES = 4
 class EntryPosition(ScanPosition):
     """A `ScanPosition` whose rows are identified by collection and key."""
 
-    def __init__(self, request: pb.ListRequest, *, cursor: str | None) -> None:
+    def __init__(self, request: pb.ListRequest, *, limit: int | None, cursor: str | None) -> None:
         """Start a listing, or continue one from its cursor.
 
         Raises:
             InvalidRequest: The cursor is not valid.
         """
         request.with_entries = True
-        super().__init__(request, limit=None, cursor=cursor)
+        super().__init__(request, limit=limit, cursor=cursor)
 
     def accept_page(self, page: pb.ListResponse) -> int:
         """Buffer the entries of a received page, and return the page's `count` field."""

@@ -5,12 +5,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Self, TypeVar
+from typing import Never, Self, TypeVar
 
+from kvclient._base.advice import hide_catch_alls, wrong_call
+from kvclient._base.sources import listed
+from kvclient._base.url_text import from_url_text
+from kvclient._calls import page_tokens
 from kvclient._calls.one_pass import OnePass
 from kvclient._calls.read_ahead import ReadAhead
-from kvclient._calls.scan_position import ScanPosition
+from kvclient._calls.scan_position import ScanPosition, as_cursor
 from kvclient.errors import MultipleValues
+from kvclient.results import Page
 from kvproto import kv_pb2 as pb
 from kvproto.formats.parts import MARK
 
@@ -24,15 +29,15 @@ DecodeSiblings = Callable[[MultipleValues], None]
 class Listing(OnePass[RowT]):
     """A one-pass iterator over the results of a scan: `for row in listing`.
 
-    It requests each page when it is needed, and holds one page in memory. Testing its truth, `in`,
-    and a new loop after its end raise TypeError. To read it in chunks, take them from one
-    `iter(listing)`.
+    It requests rows when they are needed, and holds one response in memory. Testing its truth,
+    `in`, and a new loop after its end raise TypeError. To read it in chunks, use `page`, or
+    take them from one `iter(listing)`.
     """
 
     def __init__(
         self,
         position: ScanPosition,
-        fetch_page: Callable[[pb.ListRequest], pb.ListResponse],
+        fetch_page: Callable[[pb.ListRequest, ReadAhead | None], pb.ListResponse],
         convert: Callable[[pb.ListEntry], RowT | None],
     ) -> None:
         super().__init__()
@@ -47,6 +52,38 @@ class Listing(OnePass[RowT]):
         Pass it as `cursor=` to the same kind of listing to continue there, also in another process.
         """
         return self._position.cursor
+
+    @hide_catch_alls
+    def page(  # noqa: D417 -- the catch-all parameter is hidden
+        self, size: int, *, after: str | None = None, **unknown: Never
+    ) -> Page[RowT]:
+        """Read one page of the rows. This does not move the listing's own position.
+
+        Args:
+            size: The number of rows, from 1 to 10,000. Only the last page has fewer.
+            after: The `next` of the previous page. None or "" begins at the start.
+
+        Returns:
+            The page.
+
+        Raises:
+            InvalidRequest: The size is out of range, `after` belongs to no page of these keys, or
+                the listing has a `limit` or a `cursor`.
+            KVError: As during iteration.
+        """
+        if unknown:
+            raise wrong_call("page", unknown)
+        scope = self._position.scope
+        size, start = page_tokens.page_size(size), page_tokens.position_of(after, scope)
+        position = self._position.for_page(size, as_cursor(start) if start else None)
+        items = listed(Listing(position, self._fetch_page, self._convert))
+        # A full page can be the last, which only a search for one more row shows.
+        rest = self._position.for_page(1, position.cursor)
+        while not rest.has_entries and (request := rest.next_request()) is not None:
+            rest.accept_page(self._fetch_page(request, None))
+        if not rest.has_entries:
+            return Page(items, None)
+        return Page(items, page_tokens.token_for(from_url_text(rest.cursor), scope))
 
     def read_ahead(self) -> Self:
         """Read several partitions of a keyspace at once, before their rows are needed.
@@ -90,7 +127,7 @@ class Listing(OnePass[RowT]):
                 if (request := self._position.next_request()) is None:
                     self._pass.has_ended = True
                     raise StopIteration
-                self._position.accept_page(self._fetch_page(request))
+                self._position.accept_page(self._fetch_page(request, self._position.ahead))
             elif (row := self._convert(entry)) is not None:
                 self._pass.has_rows = True
                 return row

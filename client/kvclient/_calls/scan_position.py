@@ -12,7 +12,8 @@ from __future__ import annotations
 import base64
 from collections import deque
 from collections.abc import Callable
-from typing import TypeAlias
+from copy import deepcopy
+from typing import Self, TypeAlias
 
 from kvclient._base.url_text import from_url_text
 from kvclient._calls.read_ahead import ReadAhead
@@ -41,6 +42,7 @@ class ScanPosition:
             InvalidRequest: The cursor is not valid.
         """
         self._request = request
+        self._is_whole = limit is None and cursor is None
         self.ahead: ReadAhead | None = None
         """The pages after the current one, if the scan reads ahead."""
         self._left = limit
@@ -65,6 +67,26 @@ class ScanPosition:
         if self._rows or self._next is None:
             return write_cursor(self._page, self._last)
         return write_cursor(self._next, self._skipped) if self._next else ""
+
+    @property
+    def scope(self) -> tuple[object, ...]:
+        """What a page token is valid for. Bounds can change, for example with the time."""
+        request = self._request
+        kind = request.what == pb.LIST_COLLECTIONS, request.with_entries, request.reverse
+        return request.keyspace, request.collection, request.prefix, *kind
+
+    @property
+    def has_entries(self) -> bool:
+        """Whether the current page has rows left."""
+        return bool(self._rows)
+
+    def for_page(self, size: int, cursor: str | None) -> Self:
+        """Return the position of another scan of the same keys, which reads `size` rows."""
+        if not self._is_whole:
+            raise InvalidRequest(
+                "page() cannot be combined with limit= or cursor=: give it a size and after="
+            )
+        return type(self)(deepcopy(self._request), limit=size, cursor=cursor)
 
     def next_request(self) -> pb.ListRequest | None:
         """Return the request for the next page, or None if the scan is complete."""
@@ -117,7 +139,11 @@ class ScanPosition:
 
 def write_cursor(page: bytes, last: bytes) -> str:
     """Encode a page's start position and the last key returned from it as a cursor string."""
-    data = len(page).to_bytes(_LENGTH_BYTES, "big") + page + last
+    return as_cursor(len(page).to_bytes(_LENGTH_BYTES, "big") + page + last)
+
+
+def as_cursor(data: bytes) -> str:
+    """Return the cursor string for the bytes of a position."""
     return base64.urlsafe_b64encode(data).decode()
 
 

@@ -25,6 +25,7 @@ from kvclient._calls.call_hook import (
     OperationsCall,
     WorkCall,
 )
+from kvclient._routing.kinds import CONDITIONAL_WRITE
 from kvclient.testing.call_faults import callers, increments, requests, tears
 from kvclient.testing.call_faults.activity import current_runner
 from kvclient.testing.call_faults.blocks import Block, StuckLock
@@ -36,6 +37,8 @@ from kvclient.testing.call_faults.script import Script
 from kvproto.text.formatting import listed
 
 _POLL_S = 60.0
+_RESOLVING = "modify", "put", "delete", "put_many", "delete_many"
+"""The methods that resolve their own conditional writes. All but the first are those of a table."""
 
 
 class AsyncInterceptor:
@@ -80,7 +83,7 @@ class AsyncInterceptor:
         # Only the first round's outcomes are planned, so the others need not look for a tear.
         can_tear = self._script.planned is None and await _can_tear(call)
         outcomes = requests.outcomes_of(call, can_tear=can_tear)
-        if site.method == "modify" and call.kind is CallKind.WRITE:
+        if site.method in _RESOLVING and _is_conditional_write(call):
             outcomes += UNRESOLVED
         if outcomes and (outcome := self._script.decide(site, call.keys, outcomes)):
             self._script.credentials = call.connection._tls
@@ -149,6 +152,10 @@ class AsyncInterceptor:
                 fail = partial(requests.fail_operation, operation, call.session, each, script)
                 await call.connection._run(fail, call.connection.timeout_s)
         return None
+
+
+def _is_conditional_write(call: ClientCall) -> bool:
+    return isinstance(call, OperationsCall) and call.operations[0].kind is CONDITIONAL_WRITE
 
 
 async def _can_tear(call: ClientCall) -> bool:

@@ -74,7 +74,7 @@ def _check_client(listing, text):
     page = kv_pb2.ListResponse(entries=[kv_pb2.ListEntry(collection=b"c", key=b"k")], next=b"n")
     with suppress(InvalidRequest):
         plain = ScanPosition(kv_pb2.ListRequest(**listing), limit=None, cursor=text)
-        for walk in (plain, EntryPosition(kv_pb2.ListRequest(), cursor=text)):
+        for walk in (plain, EntryPosition(kv_pb2.ListRequest(), limit=None, cursor=text)):
             again = ScanPosition(kv_pb2.ListRequest(), limit=None, cursor=walk.cursor)
             assert again.cursor == walk.cursor
             if walk.next_request() is not None:

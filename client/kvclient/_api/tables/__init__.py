@@ -1,0 +1,1 @@
+"""Tables: records with secondary indexes. docs/internals/indexes.md explains the protocol."""

@@ -1,0 +1,173 @@
+"""Keeps a process's copy of a table's declarations fresh, and adds the program's own indexes.
+
+Invariant: a write returns only after it has followed declarations that were read less than
+`INTERVAL_S` before its commit, or after it. A build waits for longer than that before it scans, so
+each record is indexed either by its writer or by the build.
+"""
+
+# ruff: noqa: ASYNC109 -- every call takes a timeout, by design
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Hashable, Sequence
+from contextlib import closing
+from typing import NamedTuple
+from weakref import WeakKeyDictionary
+
+from kvclient._api.async_update_queue import AsyncUpdateTurn
+from kvclient._api.tables.async_store import AsyncTableStore, left_s
+from kvclient._api.tables.declarations import Declarations, StoredIndex
+from kvclient._api.tables.definitions import Definition
+from kvclient._base.background import async_sleep, is_background
+from kvclient._calls.formats import Format
+from kvclient.errors import IndexIncomplete, InvalidRequest, Unavailable, Uncertain
+from kvproto.process.real_time import monotonic, since_boot
+
+INTERVAL_S = 4.0
+_CLOCK_MARGIN = 1.25
+_CACHED_TABLES = 4_096
+
+_FORMAT = Format("the declarations of a table", Declarations.encoded, Declarations.decoded)
+
+
+class _Copy(NamedTuple):
+    declarations: Declarations
+    read_at: float
+    generation: Hashable
+
+
+_copies: WeakKeyDictionary[object, dict[tuple[str, str], _Copy]] = WeakKeyDictionary()
+"""For each connection, so that a handle which is made for each request need not read them."""
+
+
+class AsyncCatalog:
+    """The stored declarations of one table. `own` are the indexes that the program declares."""
+
+    def __init__(self, store: AsyncTableStore, own: Sequence[Definition]) -> None:
+        self._store, self.own = store, own
+        self._name = store.db.name, store.layout.table
+        self._stored = store.db.collection(store.layout.declarations.collection)
+        self._key = store.layout.declarations.key
+
+    async def declare_once(self, timeout: float | None) -> None:
+        """Read or store the declarations on first use, which can take a scan of the keyspace."""
+        if self._copy() is None:
+            await self.current(timeout and monotonic() + timeout)
+
+    async def current(self, until: float | None) -> Declarations:
+        """Return declarations that remain valid for the duration of an ordinary call."""
+        return await self._no_older_than(INTERVAL_S / 2, until)
+
+    async def valid(self, until: float | None) -> Declarations:
+        """Return declarations that were read within the interval."""
+        return await self._no_older_than(INTERVAL_S, until)
+
+    async def complete(self, definition: Definition, until: float | None) -> StoredIndex:
+        """Return one of the program's own indexes, or raise IndexIncomplete."""
+        index = (await self.current(until)).find(definition)
+        if index is None or not index.is_complete:
+            index = (await self.read(until)).find(definition)
+        if index is None or not index.is_complete:
+            raise IndexIncomplete(
+                f"the index {definition.name!r} of table {self._store.layout.table!r} is new or "
+                "has changed, and may lack records: call the table's build_indexes() once, or "
+                "wait until a running build has ended"
+            )
+        return index
+
+    async def wait_for_others(self) -> None:
+        """Wait until every process follows the declarations as they are now."""
+        await async_sleep(INTERVAL_S * _CLOCK_MARGIN)
+
+    async def _no_older_than(self, age_s: float, until: float | None) -> Declarations:
+        if (copy := self._copy()) and since_boot() - copy.read_at < age_s:
+            return copy.declarations
+        timeout_s = left_s(until) or self._store.connection.timeout_s
+        with closing(AsyncUpdateTurn((id(self._store.connection), *self._name, "table"))) as turn:
+            await turn.wait(timeout_s / 2, stall_s=timeout_s)
+            if (copy := self._copy()) and since_boot() - copy.read_at < age_s:
+                return copy.declarations
+            # The test kit needs the same calls in each round, so it must not count timed ones.
+            token = is_background.set(copy is not None or is_background.get())
+            try:
+                return await self.read(until)
+            finally:
+                is_background.reset(token)
+
+    def _copy(self) -> _Copy | None:
+        copy = _copies.get(self._store.connection, {}).get(self._name)
+        if copy is None or copy.generation != self._generation():
+            return None
+        return copy if all(map(copy.declarations.find, self.own)) else None
+
+    def _generation(self) -> Hashable:
+        """Return a value that changes when the keyspace is flushed, or dropped and created."""
+        if (cluster := self._store.connection.cluster) is None:
+            return None
+        router = cluster.engine.router
+        return router.rollbacks, router.generation_of(self._store.db.name)
+
+    async def read(self, until: float | None) -> Declarations:
+        """Read the declarations, and add the program's own indexes if they are missing."""
+        while True:
+            read_at, found = since_boot(), await self.stored(until)
+            self._refuse_eviction(found)
+            if found is not None and all(map(found.find, self.own)):
+                break
+            await self._declare(is_new=found is None)
+            until = None  # The table's first use can have scanned the keyspace.
+        copies = _copies.setdefault(self._store.connection, {})
+        if len(copies) >= _CACHED_TABLES:
+            copies.clear()
+        copies[self._name] = _Copy(found, read_at, self._generation())
+        return found
+
+    async def stored(self, until: float | None) -> Declarations | None:
+        """Return the stored declarations, or None if no process has used the table."""
+        latest = await self._stored.get_latest(self._key, timeout=left_s(until))
+        return latest and _FORMAT.decode(self._stored.key, latest.value)
+
+    def _refuse_eviction(self, found: Declarations | None) -> None:
+        settings = self._store.connection.topology.keyspaces.get(self._store.db.name)
+        if settings and settings.evict != "none" and (self.own or (found and found.indexes)):
+            raise InvalidRequest(
+                f"keyspace {settings.name!r} evicts keys, so an index would lose its entries: keep "
+                "the table in a keyspace without eviction"
+            )
+
+    async def _declare(self, *, is_new: bool) -> None:
+        """Add the program's indexes. They are complete only if the table has never been used.
+
+        Every writer stores declarations before its first record, so no record can be in flight.
+        """
+        is_empty = is_new and bool(self.own) and not await self._has_records()
+
+        def declared(old: Declarations | None) -> Declarations:
+            return (old or Declarations()).adding(self.own, is_complete=is_empty and old is None)
+
+        try:
+            await self._modify(declared)
+        except Uncertain as error:  # The caller's own write has not begun.
+            raise Unavailable(f"cannot declare the table's indexes: {error}") from error
+
+    async def _has_records(self) -> bool:
+        keys = self._store.db.keys(self._store.layout.prefix)
+        return await anext(keys, None) is not None
+
+    async def change(self, change: Callable[[Declarations], Declarations]) -> None:
+        """Change the stored declarations, which must exist."""
+
+        def changed(old: Declarations | None) -> Declarations:
+            if old is None:
+                raise InvalidRequest("the table's keyspace was emptied meanwhile: call this again")
+            return change(old)
+
+        await self._modify(changed)
+
+    async def _modify(self, change: Callable[[Declarations | None], Declarations]) -> None:
+        try:
+            await self._stored._modify(  # noqa: SLF001 -- as a view does
+                _FORMAT, self._key, change, ttl=math.inf, keep_ttl=False, timeout=None
+            )
+        finally:
+            _copies.get(self._store.connection, {}).pop(self._name, None)

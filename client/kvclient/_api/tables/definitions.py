@@ -1,0 +1,134 @@
+"""Defines an index as data, and finds the values that a stored record has in it.
+
+A definition names fields and their types, and holds no code. It can therefore be stored, and a
+process can maintain an index that its own program does not mention. This module does no I/O.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import KW_ONLY, dataclass
+from decimal import Decimal
+from typing import Any, NamedTuple, TypeAlias
+
+from kvclient._api.tables.sort_keys import NO_VALUE, Kind, parsed, sort_key
+from kvclient.bounds import INDEX_ORDER_BYTES, INDEX_VALUES
+
+Document: TypeAlias = dict[str, Any]
+"""The fields of a stored record, in which every fraction is a Decimal."""
+
+_DECODER = json.JSONDecoder(parse_float=Decimal)
+
+
+@dataclass(frozen=True, slots=True)
+class Index:
+    """Declares an index of a table, for the `indexes` of `table`.
+
+    Attributes:
+        field: The field by which records are found. A record is found under each item of a list or
+            set, and not at all if the field is missing or None. `a.b` names a nested field.
+        order: The field by which the results are sorted, and which a query can bound. Records
+            without it come first. Ties, and all records if this is None, are sorted by id.
+    """
+
+    field: str
+    _: KW_ONLY
+    order: str | None = None
+
+    def __post_init__(self) -> None:
+        for path in (self.field, "id" if self.order is None else self.order):
+            if not isinstance(path, str):
+                raise TypeError(
+                    f"an Index takes the name of one field, got {type(path).__name__}: to index a "
+                    "computed or combined value, store it in a field of the record"
+                )
+
+
+class Step(NamedTuple):
+    """One level of a field's path."""
+
+    names: tuple[str, ...]
+    """The names that the field can have in JSON. The first that exists counts."""
+    default: str = "null"
+    """What the model reads if none of the names exists, as JSON."""
+
+
+class Field(NamedTuple):
+    """A field of the records of a table."""
+
+    steps: tuple[Step, ...]
+    kind: Kind
+
+    @classmethod
+    def untyped(cls, path: str) -> Field:
+        """Return a field of records that have no model."""
+        return cls(tuple(Step((name,)) for name in path.split(".")), Kind.JSON)
+
+    @property
+    def path(self) -> str:
+        """The field's name in an `Index`."""
+        return ".".join(step.names[-1] for step in self.steps)
+
+    def values(self, document: Document) -> list[object]:
+        """Return the field's values in a record, or raise ValueError."""
+        found: list[Any] = [document]
+        for step in self.steps:
+            inner = [_member(each, step) for each in found if isinstance(each, dict)]
+            found = [*_flattened(inner)]
+        return [parsed(self.kind, each) for each in found]
+
+    def keys(self, document: Document) -> list[bytes]:
+        """Return the distinct sort keys of those values in order, or raise ValueError."""
+        try:
+            return sorted({sort_key(self.kind, each) for each in self.values(document)})
+        except (TypeError, ValueError) as error:
+            raise ValueError(f"field {self.path!r}: {error}") from None
+
+
+def _member(document: Document, step: Step) -> object:
+    for name in step.names:
+        if name in document:
+            return document[name]
+    return _DECODER.decode(step.default)
+
+
+def _flattened(values: list[Any]) -> Iterator[object]:
+    for value in values:
+        if isinstance(value, list):
+            yield from _flattened(value)
+        elif value is not None:
+            yield value
+
+
+class Definition(NamedTuple):
+    """An `Index` with its name, and with what the table's model says about its fields."""
+
+    name: str
+    field: Field
+    order: Field | None
+
+    def keys(self, document: Document) -> tuple[list[bytes], bytes]:
+        """Return the sort keys of a record's values and of its order, or raise ValueError."""
+        values = self.field.keys(document)
+        if len(values) > INDEX_VALUES:
+            limit = f"the limit is {INDEX_VALUES:,}"
+            raise ValueError(f"field {self.field.path!r} has {len(values):,} values, and {limit}")
+        if self.order is None or not values:
+            return values, NO_VALUE
+        order, *others = self.order.keys(document) or [NO_VALUE]
+        if others:
+            raise ValueError(f"field {self.order.path!r} has several values, so it is no order")
+        if (size := len(order) - 1) > INDEX_ORDER_BYTES:
+            limit = f"the limit for an order is {INDEX_ORDER_BYTES:,}"
+            raise ValueError(f"field {self.order.path!r} has {size:,} bytes, and {limit}")
+        return values, order
+
+
+def document_of(stored: bytes | None) -> Document | None:
+    """Return the fields of a stored value, or None if it is not a JSON object."""
+    try:
+        document = stored and _DECODER.decode(stored.decode("utf-8-sig"))
+    except (ValueError, ArithmeticError, RecursionError):
+        return None
+    return document if isinstance(document, dict) else None
