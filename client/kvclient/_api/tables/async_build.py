@@ -106,7 +106,7 @@ class AsyncBuild:
         handle: Callable[[list[RowT]], Awaitable[None]],
     ) -> None:
         """Handle the rows of a scan in batches, and report the progress after each."""
-        async for rows in self._batches(listing):
+        async for rows in self._batches(listing.read_ahead()):
             await handle(rows)
             if len(self._unfit) >= _MOST_UNFIT:
                 return
@@ -200,9 +200,10 @@ class AsyncBuild:
         # An index is declared before it gets entries, so the declarations must be read afterwards.
         declarations = await self._catalog.stored(None) or Declarations()
         entries = parse_entries((collection, row.key) for collection, row in rows)
-        ids = declarations.ids
-        declared = [x for x in entries if self._layout.index_id(x.slot.collection) in ids]
-        _, stale = await self._store.check(declared, declarations.indexes, None)
+        ids, known = [self._layout.index_id(x.slot.collection) for x in entries], declarations.ids
+        declared = [entry for entry, index in zip(entries, ids, strict=True) if index in known]
+        indexes = [each for each in declarations.indexes if each.id in ids]
+        _, stale = await self._store.check(declared, indexes, None)
         dropped = {*entries} - {*declared}
         await self._delete([Entry(x.slot.collection, x.key) for x in (*stale, *dropped)])
         self._count(removed=len(stale) + len(dropped))

@@ -151,7 +151,7 @@ class AsyncCatalog:
             raise Unavailable(f"cannot declare the table's indexes: {error}") from error
 
     async def _has_records(self) -> bool:
-        keys = self._store.db.keys(self._store.layout.prefix)
+        keys = self._store.db.keys(self._store.layout.prefix).read_ahead()
         return await anext(keys, None) is not None
 
     async def change(self, change: Callable[[Declarations], Declarations]) -> None:

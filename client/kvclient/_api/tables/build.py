@@ -108,7 +108,7 @@ class Build:
         handle: Callable[[list[RowT]], None],
     ) -> None:
         """Handle the rows of a scan in batches, and report the progress after each."""
-        for rows in self._batches(listing):
+        for rows in self._batches(listing.read_ahead()):
             handle(rows)
             if len(self._unfit) >= _MOST_UNFIT:
                 return
@@ -202,9 +202,10 @@ class Build:
         # An index is declared before it gets entries, so the declarations must be read afterwards.
         declarations = self._catalog.stored(None) or Declarations()
         entries = parse_entries((collection, row.key) for collection, row in rows)
-        ids = declarations.ids
-        declared = [x for x in entries if self._layout.index_id(x.slot.collection) in ids]
-        _, stale = self._store.check(declared, declarations.indexes, None)
+        ids, known = [self._layout.index_id(x.slot.collection) for x in entries], declarations.ids
+        declared = [entry for entry, index in zip(entries, ids, strict=True) if index in known]
+        indexes = [each for each in declarations.indexes if each.id in ids]
+        _, stale = self._store.check(declared, indexes, None)
         dropped = {*entries} - {*declared}
         self._delete([Entry(x.slot.collection, x.key) for x in (*stale, *dropped)])
         self._count(removed=len(stale) + len(dropped))

@@ -152,7 +152,7 @@ class Catalog:
             raise Unavailable(f"cannot declare the table's indexes: {error}") from error
 
     def _has_records(self) -> bool:
-        keys = self._store.db.keys(self._store.layout.prefix)
+        keys = self._store.db.keys(self._store.layout.prefix).read_ahead()
         return next(keys, None) is not None
 
     def change(self, change: Callable[[Declarations], Declarations]) -> None:

@@ -7,7 +7,7 @@ process can maintain an index that its own program does not mention. This module
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from codecs import BOM_UTF8
 from dataclasses import KW_ONLY, dataclass
 from decimal import Decimal
 from typing import Any, NamedTuple, TypeAlias
@@ -74,8 +74,10 @@ class Field(NamedTuple):
         """Return the field's values in a record, or raise ValueError."""
         found: list[Any] = [document]
         for step in self.steps:
-            inner = [_member(each, step) for each in found if isinstance(each, dict)]
-            found = [*_flattened(inner)]
+            outer, found = found, []
+            for each in outer:
+                if isinstance(each, dict):
+                    _collect(_member(each, step), found)
         return [parsed(self.kind, each) for each in found]
 
     def keys(self, document: Document) -> list[bytes]:
@@ -93,12 +95,13 @@ def _member(document: Document, step: Step) -> object:
     return _DECODER.decode(step.default)
 
 
-def _flattened(values: list[Any]) -> Iterator[object]:
-    for value in values:
-        if isinstance(value, list):
-            yield from _flattened(value)
-        elif value is not None:
-            yield value
+def _collect(value: object, found: list[Any]) -> None:
+    """Append a value unless it is null, or else the items of a list at any depth."""
+    if isinstance(value, list):
+        for item in value:
+            _collect(item, found)
+    elif value is not None:
+        found.append(value)
 
 
 class Definition(NamedTuple):
@@ -128,7 +131,7 @@ class Definition(NamedTuple):
 def document_of(stored: bytes | None) -> Document | None:
     """Return the fields of a stored value, or None if it is not a JSON object."""
     try:
-        document = stored and _DECODER.decode(stored.decode("utf-8-sig"))
+        document = stored and _DECODER.decode(stored.removeprefix(BOM_UTF8).decode())
     except (ValueError, ArithmeticError, RecursionError):
         return None
     return document if isinstance(document, dict) else None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from enum import Enum
 from typing import NamedTuple
 
 from kvclient._api.tables.definitions import Definition, Field, document_of
@@ -86,7 +87,7 @@ class Selection:
 
 def _key(argument: str, field: Field, value: object) -> bytes:
     try:
-        return sort_key(field.kind, value)
+        return sort_key(field.kind, value.value if isinstance(value, Enum) else value)
     except TypeError as error:
         raise TypeError(f"{argument} is compared with the field {field.path!r}: {error}") from None
     except ValueError as error:

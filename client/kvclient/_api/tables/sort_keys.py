@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
-from enum import Enum, StrEnum
+from enum import StrEnum
 from typing import Any
 from uuid import UUID
 
@@ -91,40 +91,44 @@ def _uuid_key(uuid: UUID) -> bytes:
     return b"u" + uuid.hex.encode()
 
 
-_KEYS: tuple[tuple[Any, Kind, Callable[[Any], bytes]], ...] = (
-    (str, Kind.TEXT, _text_key),
-    (bool, Kind.BOOLEAN, _boolean_key),
-    (int | float | Decimal, Kind.NUMBER, _number_key),
-    (datetime, Kind.DATETIME, _datetime_key),
-    (date, Kind.DATE, _date_key),
-    (time, Kind.TIME, _time_key),
-    (UUID, Kind.UUID, _uuid_key),
-)
-"""A subclass comes before its base class."""
+_KEYS: dict[type, tuple[Kind, Callable[[Any], bytes]]] = {
+    str: (Kind.TEXT, _text_key),
+    bool: (Kind.BOOLEAN, _boolean_key),
+    int: (Kind.NUMBER, _number_key),
+    float: (Kind.NUMBER, _number_key),
+    Decimal: (Kind.NUMBER, _number_key),
+    datetime: (Kind.DATETIME, _datetime_key),
+    date: (Kind.DATE, _date_key),
+    time: (Kind.TIME, _time_key),
+    UUID: (Kind.UUID, _uuid_key),
+}
 JSON_KINDS = {Kind.TEXT, Kind.BOOLEAN, Kind.NUMBER}
+
+
+def _encoder(value: object) -> tuple[Kind, Callable[[Any], bytes]] | None:
+    for each in type(value).__mro__:
+        if each in _KEYS:
+            return _KEYS[each]
+    return None
 
 
 def kind_of(value: object) -> Kind | None:
     """Return the kind of a Python value, or None if it cannot be indexed."""
-    return next((kind for types, kind, _ in _KEYS if isinstance(value, types)), None)
+    return found[0] if (found := _encoder(value)) else None
 
 
 def sort_key(kind: Kind, value: object) -> bytes:
     """Return the key of a Python value. Raise TypeError for another kind, or ValueError for NaN."""
-    value = value.value if isinstance(value, Enum) else value
-    for types, found, encode in _KEYS:
-        if isinstance(value, types):
-            if found is kind or (kind is Kind.JSON and found in JSON_KINDS):
-                return encode(value)
-            break
+    found = _encoder(value)
+    if found and (found[0] is kind or (kind is Kind.JSON and found[0] in JSON_KINDS)):
+        return found[1](value)
     raise TypeError(f"expected {kind}, got {type(value).__name__}")
 
 
 def _parsed_datetime(stored: Any) -> datetime:
-    try:
-        seconds = Decimal(stored)
-    except ArithmeticError:
+    if isinstance(stored, str) and "-" in stored[1:]:
         return datetime.fromisoformat(stored.upper())
+    seconds = Decimal(stored)
     scale = 1_000 if abs(seconds) > _LARGEST_UNIX_S else 1_000_000
     return _EPOCH + round(seconds * scale) * _MICROSECOND
 
