@@ -46,6 +46,7 @@ from bench import (
     single,
     space,
     starting,
+    tables,
     web_calls,
 )
 from bench.arguments import parser
@@ -514,6 +515,16 @@ def mass_removals(arguments: argparse.Namespace) -> int:
     return 0
 
 
+def table_calls(arguments: argparse.Namespace) -> int:
+    """Print the latency of a table's writes and pages, against that of plain calls."""
+    where = _machine(arguments.dir)
+    ms = tables.measure(arguments.records, arguments.rounds, arguments.dir)
+    made = tables.document(machine=where, settings=_kept(arguments), ms=ms)
+    print(report.aligned(tables.table(made)))
+    _keep(arguments.json, made)
+    return 0
+
+
 def draw(arguments: argparse.Namespace) -> int:
     """Generate the results page from saved result files."""
     kept = [(path.name, _read(path)) for path in arguments.files]
@@ -565,6 +576,7 @@ _DOES = {
     "job-recovery": job_recovery,
     "types": typed_keys,
     "removals": mass_removals,
+    "tables": table_calls,
     "page": draw,
     "top": top,
 }

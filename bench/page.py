@@ -31,6 +31,7 @@ from bench import (
     scale_out,
     single,
     starting,
+    tables,
     web_calls,
 )
 from bench.target import BenchError
@@ -498,6 +499,16 @@ def _removals(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     return [*lines, *_markdown_tables([removals.table(document)])], []
 
 
+def _table_calls(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    about = (
+        f"One blocking client uses a table of over {document['settings']['records']:,} posts on\n"
+        "three nodes. A post that it writes has an author and three tags, each ordered by time,\n"
+        "and a page lists one of 100 authors. The calls take turns in bursts of eight.\n"
+    )
+    lines = [_heading("Tables and indexes"), about]
+    return [*lines, *_markdown_tables([tables.table(document)])], []
+
+
 def _markdown_tables(tables: Sequence[Sequence[Sequence[str]]]) -> Iterator[str]:
     """Yield the Markdown lines of tables whose first row is the header."""
     for head, *rows in tables:
@@ -534,6 +545,7 @@ _SECTIONS = {
     "regions": _regions,
     "types": _data_types,
     "removals": _removals,
+    "tables": _table_calls,
 }
 
 

@@ -136,8 +136,8 @@ def amount(value: object, unit: str = "") -> str:
 
 MAIN_CLASSES = (
     "Client", "SessionClient", "Keyspace", "Collection", "TypedKeyspace", "TypedCollection",
-    "RemoteHash", "RemoteSet", "RemoteSortedSet", "RemoteHyperLogLog", "RemoteList", "Session",
-    "Listing", "Lease",
+    "Table", "Query", "RemoteHash", "RemoteSet", "RemoteSortedSet", "RemoteHyperLogLog",
+    "RemoteList", "Session", "Listing", "Lease",
 )  # fmt: skip
 CONSTRUCTED_BY_USERS = ("Client", "Cluster", "TLS")
 
@@ -681,7 +681,12 @@ def limits_page() -> Blocks:
         ("Deadline of a request on a node", constants.CLIENT_TIMEOUT_MS_MAX, "ms"),
         ("Timeout of a call in kvclient", bounds.TIMEOUT_S, "seconds"),
         ("Wait of one call to the change feed", WAIT_MS_MAX // 1000, "seconds"),
-        ("Keys in one page of a scan", constants.PAGE_KEYS, ""),
+        ("Keys in one response of a scan", constants.PAGE_KEYS, ""),
+        ("Items of a `page` in kvclient", bounds.PAGE_ITEMS, ""),
+        ("Id of a table's record", bounds.RECORD_ID_BYTES, "bytes"),
+        ("Indexes of a table", bounds.TABLE_INDEXES, ""),
+        ("Values of one record in one index", bounds.INDEX_VALUES, ""),
+        ("Text by which an index is ordered", bounds.INDEX_ORDER_BYTES, "bytes"),
         ("Keyspace name", constants.KEYSPACE_NAME_BYTES_MAX, "bytes"),
         ("Keyspaces in a cluster", constants.KEYSPACES_MAX, ""),
         ("Replication factor", keys.REPLICAS_MAX, ""),

@@ -121,6 +121,7 @@ step regions regions --seconds 3 --rounds 7 -- --keys 100 --seconds 0.1 --rounds
 step feed feed --systems kvnode,etcd -- --keys 1000 --seconds 0.1 --rounds 1
 step cache cache --keys 6000 --resident 300 --requests 6000 -- --keys 600 --requests 600 --seconds 1
 step removals removals -- --members 100 --only "DEL hash"
+step tables tables -- --records 100 --rounds 1
 step start start --rounds 3 -- --rounds 1
 step idle idle --idle 15 -- --sizes 3 --idle 0.1 --losses 1
 

@@ -22,6 +22,7 @@ class Order:
     """What a customer has bought."""
 
     id: UUID
+    customer: str
     placed: datetime
     postcode: str
     additions: dict[str, int]
@@ -29,9 +30,19 @@ class Order:
     total: Decimal
 
 
+@dataclass
+class History:
+    """A page of orders, and the `after` of the next page."""
+
+    orders: list[Order]
+    next: str | None
+
+
 db = kvclient.AsyncClient()
 sessions, prices = db.keyspace("sessions").as_text(), db.keyspace("cache").as_model(Decimal)
-carts, orders, indexes = db.as_model(int), db.as_model(Order), db.as_text()
+carts, last_orders = db.as_model(int), db.as_model(Order)
+indexes = {field: kvclient.Index(field, order="placed") for field in ("customer", "postcode")}
+orders = db.table("orders", Order, indexes=indexes)
 
 
 @asynccontextmanager
@@ -45,6 +56,7 @@ async def lifespan(_: FastAPI) -> AsyncIterator[None]:
 
 app = FastAPI(lifespan=lifespan)
 app.add_exception_handler(kvclient.KVError, lambda *_: Response("try again", status_code=503))
+app.add_exception_handler(kvclient.InvalidRequest, lambda *_: Response(status_code=400))
 
 
 @app.post("/login/{name}")
@@ -111,34 +123,34 @@ async def check_out(customer: Customer, order_id: UUID, postcode: str) -> Order 
 
     async def next_order(last: Order | None) -> Order | None:
         if last:
-            await complete(customer, last)  # its own request may have crashed, or be running
-        if await orders.get(f"order:{customer}:{order_id}"):
+            await complete(last)  # its own request may have crashed, or be running
+        if await orders.get(f"{customer}:{order_id}"):
             return last
         additions = await additions_of(customer)
         if not (items := items_of(additions)):
             raise HTTPException(409, "the cart is empty")
         total = sum([count * await price_of(item) for item, count in items.items()], Decimal(0))
-        return Order(order_id, datetime.now(UTC), postcode, additions, items, total)
+        return Order(order_id, customer, datetime.now(UTC), postcode, additions, items, total)
 
-    if last := await orders.modify(f"last-order:{customer}", next_order):
-        await complete(customer, last)
-    return await orders.get(f"order:{customer}:{order_id}")
+    if last := await last_orders.modify(f"last-order:{customer}", next_order):
+        await complete(last)
+    return await orders.get(f"{customer}:{order_id}")
 
 
-async def complete(customer: str, order: Order) -> None:
-    """Store an order, index it, and take its additions out of the cart. This is safe to repeat."""
-    key = f"order:{customer}:{order.id}"
-    await orders.put(key, order)
-    for index in (f"customer:{customer}", f"postcode:{order.postcode}"):
-        await indexes.collection(index).put(f"{order.placed:%Y%m%d%H%M%S%f}:{order.id}", key)
-    await carts.hash(f"cart:{customer}").discard(*order.additions)
+async def complete(order: Order) -> None:
+    """Store an order, and take its additions out of the cart. This is safe to repeat."""
+    await orders.modify(f"{order.customer}:{order.id}", lambda stored: stored or order)
+    await carts.hash(f"cart:{order.customer}").discard(*order.additions)
 
 
 @app.get("/orders")
-async def list_orders(customer: Customer, postcode: str = "") -> list[Order]:
+async def list_orders(customer: Customer, postcode: str = "", after: str = "") -> History:
     """Return the customer's latest orders. The staff can ask for those to a postcode instead."""
     if postcode and customer != "staff":
         raise HTTPException(403)
-    index = indexes.collection(f"postcode:{postcode}" if postcode else f"customer:{customer}")
-    keys = [key async for _, key in index.range(reverse=True, limit=50)]
-    return [order for order in await orders.get_many(keys) if order]
+    if postcode:
+        query = orders.find(postcode=postcode, reverse=True)
+    else:
+        query = orders.find(customer=customer, reverse=True)
+    page = await query.page(50, after=after)
+    return History([order for _, order in page.items], page.next)

@@ -50,9 +50,9 @@ def test_a_checkout_orders_once_whichever_call_fails(shared_kvcluster, send):
             shared_kvcluster.advance(60)  # the cache's locks expire
             order = send("PUT", path, postcode="N1")
         assert (order["items"], order["total"]) == ({"figs": 2}, "2.00")
-        assert (send("GET", "/orders"), send("GET", "/cart")) == ([order], {})
+        assert (send("GET", "/orders")["orders"], send("GET", "/cart")) == ([order], {})
         send("POST", "/login/staff")
-        assert send("GET", "/orders", postcode="N1") == [order]
+        assert send("GET", "/orders", postcode="N1") == {"orders": [order], "next": None}
 
 
 def test_two_tabs_order_a_cart_once(shared_kvcluster, send):
@@ -62,7 +62,7 @@ def test_two_tabs_order_a_cart_once(shared_kvcluster, send):
         with fault, ThreadPoolExecutor(2) as tabs:
             for _ in range(2):
                 tabs.submit(send, "PUT", f"/orders/{uuid.uuid4()}", postcode="N1")
-        assert len(send("GET", "/orders")) == 1
+        assert len(send("GET", "/orders")["orders"]) == 1
 
 
 def test_units_that_are_added_during_a_checkout_are_not_lost(shared_kvcluster, send):

@@ -35,6 +35,7 @@ SCRIPT_PAGES = [
     "use/caching.md",
     "use/client.md",
     "use/data-types.md",
+    "use/tables.md",
     "redis/README.md",
     "redis/scripts.md",
     "redis/recipes.md",
@@ -105,7 +106,7 @@ def test_the_example_shop_passes_its_chaos_test(tmp_path):
     ("right", "wrong"),
     [
         ("app.add_exception_handler", "# "),
-        ('if await orders.get(f"order:{customer}:{order_id}")', "if False"),
+        ('if await orders.get(f"{customer}:{order_id}")', "if False"),
         ("discard(*order.additions)", "clear()"),
     ],
     ids=["no error handler", "unrepeatable checkout", "cleared cart"],

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from bench import tables
 from bench.__main__ import main
 
 pytestmark = pytest.mark.slow
@@ -23,3 +24,11 @@ def test_a_small_run_times_a_removal_and_the_next_calls(tmp_path):
     assert main([*words, "--json", str(tmp_path / "removals.json")]) == 0
     (row,) = json.loads((tmp_path / "removals.json").read_text("utf-8"))["rows"]
     assert [type(each) for each in row["ms"]] == [float] * 5
+
+
+def test_a_small_run_times_the_calls_of_a_table(tmp_path, monkeypatch):
+    monkeypatch.setattr(tables, "_WRITTEN", 10)
+    words = ["tables", "--records", "50", "--rounds", "1", "--dir", str(tmp_path)]
+    assert main([*words, "--json", str(tmp_path / "tables.json")]) == 0
+    kept = json.loads((tmp_path / "tables.json").read_text("utf-8"))
+    assert all(float(row[-1]) > 0 for row in tables.table(kept)[1:])

@@ -29,6 +29,7 @@ from bench import (
     scale_out,
     single,
     space,
+    tables,
     web_calls,
 )
 from bench.__main__ import main
@@ -212,6 +213,13 @@ def test_removals_become_a_section(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(removals, "measure", lambda *_: [row])
     text = page_of(["removals", "--dir", str(tmp_path)], tmp_path)
     assert "| DEL set | Redis | 1 | 2 | 3 | 4 | Timeout after 5 |" in text
+
+
+def test_tables_become_a_section(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    ms = dict.fromkeys(tables._BUDGETS, 3.0) | dict.fromkeys(tables._BUDGETS.values(), 4.0)
+    monkeypatch.setattr(tables, "measure", lambda *_: ms)
+    text = page_of(["tables", "--dir", str(tmp_path)], tmp_path)
+    assert "| first page of 20 | 3.0 | eight gets | 4.0 | 0.75 |" in text
 
 
 def test_a_busy_key_becomes_a_section(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
