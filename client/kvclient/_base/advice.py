@@ -33,7 +33,7 @@ _INSTEAD = {
     "incrby decrby increment": "incr(key, by) or decr(key, by)",
     "scan scan_iter values": "keys(prefix=...) or items(prefix=...)",
     "query find": "table(name, indexes=...).find(...), or items(prefix=...)",
-    "page paginate get_paginator": "items().page(size, after=token), or the page() of any listing",
+    "page paginate get_paginator": "items().page(size, after=token), which works on every listing",
     "dbsize size": "count()",
     "clear flushdb flushall": "delete_many(keys), with keys() for all of them",
     "select": "keyspace(name)",

@@ -22,7 +22,7 @@ REMOVED_OBJECTS = {
 NEW_BASES = {
     prefix + name
     for prefix in ("", "Async")
-    for name in ("Collection", "TypedCollection", "Listing")
+    for name in ("Collection", "TypedCollection", "Keyspace", "Listing")
 }
 """The classes whose private base classes were replaced. A listing is still a generic iterator."""
 

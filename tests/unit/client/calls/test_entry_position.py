@@ -24,7 +24,7 @@ def answer(requested):
 
 def begin(cursor=None):
     request = pb.ListRequest(keyspace="default", prefix=b"room", what=pb.LIST_COLLECTIONS)
-    return EntryPosition(request, cursor=cursor)
+    return EntryPosition(request, limit=None, cursor=cursor)
 
 
 def entries(position):
