@@ -132,26 +132,33 @@ class Modification(Generic[T]):
     keep_ttl: bool
     always_writes: bool = False
     """Whether a value is written even if it is unchanged."""
+    pending: tuple[bytes | None, Write] | None = None
+    """An uncertain write, after its value. `modify` begins by resolving it."""
 
     def __post_init__(self) -> None:
         keys = self.keys
         self._name = keys._full_name(self.key)  # noqa: SLF001 -- its own call
         self._connection = keys._connection  # noqa: SLF001
+        self._has_ended = False
+        self._stored: bytes | None = None
 
-    def modify(
-        self, timeout: float | None, pending: tuple[bytes | None, Write] | None = None
-    ) -> T | None:
-        """Return the new value. `pending` is an uncertain write to begin with, and its value."""
+    def modify(self, timeout: float | None) -> T | None:
+        """Return the new value. A further call continues the first, or repeats its result."""
+        if not self._has_ended:
+            self._stored, self._has_ended = self._run(timeout), True
+        return self.value_format.decode_found(self.key, self._stored, None)
+
+    def _run(self, timeout: float | None) -> bytes | None:
         timeout_s = validation.timeout_seconds(timeout, self._connection.timeout_s)
         until, reserve_s = monotonic() + timeout_s, _RESERVE * timeout_s
-        if pending is not None and isinstance(self._complete(*pending, until), int):
-            return self.value_format.decode_found(self.key, pending[0], None)
+        if (pending := self.pending) and isinstance(self._complete(*pending, until), int):
+            return pending[0]
+        self.pending = None
         with closing(UpdateTurn((id(self._connection), self.keys.name, self._name))) as turn:
             turn.wait(math.inf if timeout is None else until - reserve_s - monotonic())
             if timeout is None:
                 until = monotonic() + timeout_s
-            stored = self._attempts(turn, until - reserve_s, until)
-        return self.value_format.decode_found(self.key, stored, None)
+            return self._attempts(turn, until - reserve_s, until)
 
     def _attempts(self, turn: UpdateTurn, last_at: float, until: float) -> bytes | None:
         """Make attempts until one succeeds or `last_at` has passed, and return what it stored."""
@@ -258,7 +265,7 @@ class Modification(Generic[T]):
                 if error.reason not in _FINAL and monotonic() + backoff_s >= until:
                     error.reason = Reason.NOT_RESOLVED_IN_TIME
                 if error.reason in _FINAL:
-                    unrepeatable(error).resolver = partial(self.modify, pending=(value, write))
+                    self.pending, unrepeatable(error).resolver = (value, write), self.modify
                     raise
             sleep(backoff_s)
             backoff_s = min(2 * backoff_s + _FIRST_BACKOFF_S, _LONGEST_BACKOFF_S)

@@ -9,7 +9,7 @@ uncertain outcome then continues as a single write.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -44,6 +44,8 @@ class RecordModification(Modification[T]):
 
     indexer: Indexer
     record_id: bytes
+    is_rewrite: bool = False
+    """Whether the write repairs the record's entries, and must therefore rely on none of them."""
     state: RecordState = field(init=False)
     attempt: Attempt = field(init=False)
 
@@ -72,22 +74,17 @@ class RecordModification(Modification[T]):
             record_id=record_id,
         )
 
-    def modify(
-        self, timeout: float | None, pending: tuple[bytes | None, Write] | None = None
-    ) -> T | None:
-        """Return the new value. The table's first use is not counted towards the timeout."""
-        if pending is None:
+    def _run(self, timeout: float | None) -> bytes | None:
+        if self.pending is None:  # The table's first use is not counted towards the timeout.
             self.indexer.catalog.declare_once(validation.timeout_seconds(timeout, 0) or None)
-        return super().modify(timeout, pending)
+        return super()._run(timeout)
 
-    def write(
-        self, timeout: float | None, resume: Callable[[float | None], Any] | None = None
-    ) -> None:
-        """Do as `modify` or its `resolve`, for a call that has no result."""
+    def write(self, timeout: float | None) -> None:
+        """Do as `modify`, for a call that has no result."""
         try:
-            (resume or self.modify)(timeout)
+            self.modify(timeout)
         except Uncertain as error:
-            error.resolver = partial(self.write, resume=error.resolver)
+            error.resolver = self.write
             raise
 
     def _read(self, until: float) -> Found:
@@ -97,13 +94,15 @@ class RecordModification(Modification[T]):
         return self._found(self.indexer.store.latest([self.record_id], until))
 
     def _found(self, results: Sequence[RecordState | KVError]) -> Found:
-        self.state = state = checked(results[0])
+        state = checked(results[0])
+        self.state = replace(state, entry_list=None) if self.is_rewrite else state
         return Found(state.value, state.version, state.is_confirmed)
 
     def _carried(self, failure: ConditionFailed) -> Found | None:
         return None  # A failure lacks the record's expiry and its entry list.
 
     def _store(self, value: bytes | None, old: Found, until: float) -> ConditionFailed | int:
+        validation.value_bytes(value or b"")
         self.attempt = attempt = Attempt(self.record_id, self.state, value, self.ttl, self.keep_ttl)
         self.indexer.stage([attempt], until)
         if attempt.error is not None:
@@ -131,7 +130,7 @@ class RecordModification(Modification[T]):
         except KVError as error:
             text = f"the record was written, but an index may lack it until resolve(): {error}"
             uncertain = unrepeatable(Uncertain(text, replies=error.replies))
-            uncertain.resolver = partial(self.modify, pending=(value, _committed(result)))
+            self.pending, uncertain.resolver = (value, _committed(result)), self.modify
             raise uncertain from error
         indexer.tidy([attempt], until)
         return result
@@ -162,7 +161,7 @@ def single_write(
 ) -> RecordModification[bytes]:
     """Return the write of one record. A rewrite stores whatever value the record has by then."""
     new = DELETE if write.value is None else write.value
-    return RecordModification.of(
+    single = RecordModification.of(
         indexer,
         BYTES,
         write.record_id,
@@ -171,6 +170,8 @@ def single_write(
         keep_ttl=write.keep_ttl,
         always_writes=True,
     )
+    single.is_rewrite = is_rewrite
+    return single
 
 
 def write_batch(
@@ -253,10 +254,10 @@ def _continue_singly(
     for attempt, write in pending.items():
         replacement = Replacement(attempt.record_id, attempt.value, attempt.ttl, attempt.keep_ttl)
         single = single_write(indexer, replacement, is_rewrite=is_rewrite)
-        single.attempt = attempt
+        single.attempt, single.pending = attempt, (attempt.value, write) if write else None
         timeout = left_s(until or succeeded_at + indexer.store.connection.timeout_s)
         try:
-            single.write(timeout, write and partial(single.modify, pending=(attempt.value, write)))
+            single.write(timeout)
         except KVError as error:
             errors[attempt.record_id] = error
         else:
