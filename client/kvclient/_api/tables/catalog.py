@@ -10,8 +10,8 @@ each record is indexed either by its writer or by the build.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Hashable, Sequence
-from contextlib import closing
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import closing, contextmanager, nullcontext
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -39,6 +39,16 @@ class _Copy(NamedTuple):
 
 _copies: WeakKeyDictionary[object, dict[tuple[str, str], _Copy]] = WeakKeyDictionary()
 """For each connection, so that a handle which is made for each request need not read them."""
+
+
+@contextmanager
+def _in_background() -> Iterator[None]:
+    """Hide requests that depend on timing from the test kit, whose rounds must all be alike."""
+    token = is_background.set(True)
+    try:
+        yield
+    finally:
+        is_background.reset(token)
 
 
 class Catalog:
@@ -88,12 +98,8 @@ class Catalog:
             turn.wait(timeout_s / 2, stall_s=timeout_s)
             if (copy := self._copy()) and since_boot() - copy.read_at < age_s:
                 return copy.declarations
-            # The test kit needs the same calls in each round, so it must not count timed ones.
-            token = is_background.set(copy is not None or is_background.get())
-            try:
+            with nullcontext() if copy is None else _in_background():
                 return self.read(until)
-            finally:
-                is_background.reset(token)
 
     def _copy(self) -> _Copy | None:
         copy = _copies.get(self._store.connection, {}).get(self._name)
@@ -152,8 +158,9 @@ class Catalog:
             raise Unavailable(f"cannot declare the table's indexes: {error}") from error
 
     def _has_records(self) -> bool:
-        keys = self._store.db.keys(self._store.layout.prefix).read_ahead()
-        return next(keys, None) is not None
+        with _in_background():
+            keys = self._store.db.keys(self._store.layout.prefix).read_ahead()
+            return next(keys, None) is not None
 
     def change(self, change: Callable[[Declarations], Declarations]) -> None:
         """Change the stored declarations, which must exist."""
