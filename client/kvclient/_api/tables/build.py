@@ -177,7 +177,11 @@ class Build:
         for record_id, state in states.items():
             try:
                 slots = store.layout.slots(
-                    declarations.indexes, record_id, state.value, is_strict=True
+                    declarations.indexes,
+                    record_id,
+                    state.value,
+                    is_strict=True,
+                    own=self._catalog.own,
                 )
             except InvalidRequest as error:
                 self._unfit[record_id.decode()] = error

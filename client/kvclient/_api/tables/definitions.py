@@ -71,21 +71,29 @@ class Field(NamedTuple):
         return ".".join(step.names[-1] for step in self.steps)
 
     def values(self, document: Document) -> list[object]:
-        """Return the field's values in a record, or raise ValueError."""
+        """Return those values of the field in a record that have its type."""
+        return [*self._by_key(document, checks_types=False).values()]
+
+    def keys(self, document: Document, *, checks_types: bool) -> list[bytes]:
+        """Return their distinct sort keys in order. With `checks_types`, others raise ValueError."""
+        return sorted(self._by_key(document, checks_types=checks_types))
+
+    def _by_key(self, document: Document, *, checks_types: bool) -> dict[bytes, object]:
         found: list[Any] = [document]
         for step in self.steps:
             outer, found = found, []
             for each in outer:
                 if isinstance(each, dict):
                     _collect(_member(each, step), found)
-        return [parsed(self.kind, each) for each in found]
-
-    def keys(self, document: Document) -> list[bytes]:
-        """Return the distinct sort keys of those values in order, or raise ValueError."""
-        try:
-            return sorted({sort_key(self.kind, each) for each in self.values(document)})
-        except (TypeError, ValueError) as error:
-            raise ValueError(f"field {self.path!r}: {error}") from None
+        values: dict[bytes, object] = {}
+        for each in found:
+            try:
+                value = parsed(self.kind, each)
+                values[sort_key(self.kind, value)] = value
+            except (TypeError, ValueError) as error:
+                if checks_types:
+                    raise ValueError(f"field {self.path!r}: {error}") from None
+        return values
 
 
 def _member(document: Document, step: Step) -> object:
@@ -111,15 +119,18 @@ class Definition(NamedTuple):
     field: Field
     order: Field | None
 
-    def keys(self, document: Document) -> tuple[list[bytes], bytes]:
-        """Return the sort keys of a record's values and of its order, or raise ValueError."""
-        values = self.field.keys(document)
+    def keys(self, document: Document, *, checks_types: bool) -> tuple[list[bytes], bytes]:
+        """Return the sort keys of a record's values and of its order, or raise ValueError.
+
+        Without `checks_types`, a value of another type counts as missing, as no query can name it.
+        """
+        values = self.field.keys(document, checks_types=checks_types)
         if len(values) > INDEX_VALUES:
             limit = f"the limit is {INDEX_VALUES:,}"
             raise ValueError(f"field {self.field.path!r} has {len(values):,} values, and {limit}")
         if self.order is None or not values:
             return values, NO_VALUE
-        order, *others = self.order.keys(document) or [NO_VALUE]
+        order, *others = self.order.keys(document, checks_types=checks_types) or [NO_VALUE]
         if others:
             raise ValueError(f"field {self.order.path!r} has several values, so it is no order")
         if (size := len(order) - 1) > INDEX_ORDER_BYTES:

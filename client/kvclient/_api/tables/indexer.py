@@ -88,7 +88,11 @@ class Indexer:
         for each in attempts:
             try:
                 slots = store.layout.slots(
-                    declarations.indexes, each.record_id, each.value, is_strict=not each.version
+                    declarations.indexes,
+                    each.record_id,
+                    each.value,
+                    is_strict=not each.version,
+                    own=self.catalog.own,
                 )
             except InvalidRequest as error:
                 each.error = error

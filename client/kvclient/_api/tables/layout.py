@@ -11,13 +11,13 @@ Every name begins with `TABLE:`, so one right or one prefix of an export covers 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from hashlib import blake2b
 from typing import NamedTuple
 from zlib import crc32
 
 from kvclient._api.tables.declarations import StoredIndex
-from kvclient._api.tables.definitions import document_of
+from kvclient._api.tables.definitions import Definition, document_of
 from kvclient._api.tables.sort_keys import END, escaped, unescaped
 from kvclient._base.key_names import Entry, describe
 from kvclient.bounds import RECORD_ID_BYTES
@@ -84,17 +84,21 @@ class Layout:
         stored: bytes | None,
         *,
         is_strict: bool = False,
+        own: Collection[Definition] = (),
     ) -> dict[str, list[Slot]]:
         """Return the slots of a stored record, for the id of each index in which it has any.
 
         An index that cannot hold the record is left out, or raises InvalidRequest if `is_strict`.
+        A value of another type then raises only for the program's `own` indexes, so that a field's
+        new type does not fail the writes of the program's older version.
         """
         slots: dict[str, list[Slot]] = {}
         if (document := document_of(stored)) is None:
             return slots
         for index in indexes:
+            checks_types = is_strict and index.definition in own
             try:
-                values, order = index.definition.keys(document)
+                values, order = index.definition.keys(document, checks_types=checks_types)
             except ValueError as error:
                 if is_strict:
                     raise InvalidRequest(

@@ -92,7 +92,7 @@ def _member(schema: Schema, name: str) -> Schema | None:
     if isinstance(fields, list):
         fields = {each["name"]: each for each in fields}
     member: Schema | None = fields.get(name)
-    return member
+    return None if member and member.get("serialization_exclude") else member
 
 
 def _aliases(member: Schema) -> list[str]:
