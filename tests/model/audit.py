@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tests.model import cache
+from tests.model import cache, tables
 from tests.model.clients import NEW
 from tests.model.reading import contents_of
 from tests.model.reference.copies import Contents, check_contents
@@ -35,6 +35,8 @@ def audit(world: World) -> None:
     _compare_topology(world)
     if world.cache:
         world.cache.compare()
+    if world.tables:
+        world.tables.compare()
     conflicts = world.caller.insist(
         "listing conflicts", lambda: world.admin.conflicts(state="open")
     )
@@ -65,7 +67,7 @@ def _compare_topology(world: World) -> None:
             each.durability,
         )
         for name, each in topology.keyspaces.items()
-        if name != cache.KEYSPACE
+        if name not in (cache.KEYSPACE, tables.KEYSPACE)
     }
     layout = world.layout
     nodes = sorted(layout.members + layout.remote)

@@ -17,7 +17,7 @@ NAMES = ("a", "b", "async", NEW)
 USERS = ("ada", "bob")
 """Clients that log in as the user of that name, which is also the password."""
 TIMEOUT_S = 15.0
-_VIEWS = ("keyspace", "collection", "as_text", "lock")
+_VIEWS = ("keyspace", "collection", "as_text", "lock", "table", "find")
 
 
 class EventLoop:

@@ -11,10 +11,19 @@ import random
 from collections import deque
 
 from tests.model.reference.layout import Layout
-from tests.model.steps.base import DRAWS, INTERLEAVED_DRAWS, REGION_DRAWS, USER_DRAWS, Draw, Step
+from tests.model.steps.base import (
+    ADDED_DRAWS,
+    DRAWS,
+    INTERLEAVED_DRAWS,
+    REGION_DRAWS,
+    USER_DRAWS,
+    Draw,
+    Step,
+)
 from tests.model.steps.caches import UseCache
 from tests.model.steps.feeds import FollowFeeds
 from tests.model.steps.regions import is_regional
+from tests.model.steps.tables import UseTables
 
 _TRIES = 12
 """How often a round retries drawing a step that is impossible, each time a few steps later."""
@@ -23,14 +32,18 @@ _TRIES = 12
 def generate(seed: int, layout: Layout, rounds: int = 1, *, users: bool = False) -> list[Step]:
     """Return the steps for a seed. `layout` is the initial layout, and is modified."""
     rng, other_rng = random.Random(seed), random.Random(f"interleaved {seed}")
-    steps: list[Step] = [FollowFeeds(), UseCache()]
+    added_rng = random.Random(f"added {seed}")
+    steps: list[Step] = [FollowFeeds(), UseCache(), *([] if layout.remote else [UseTables()])]
     registered = [*DRAWS, *(USER_DRAWS if users else ()), *(REGION_DRAWS if layout.remote else ())]
     for _ in range(rounds):
         waiting = deque((draw, _TRIES) for draw in _shuffled(registered, rng))
         interleaved = _shuffled(INTERLEAVED_DRAWS, other_rng)
+        added = _shuffled(ADDED_DRAWS, added_rng)
         while waiting:
             while other_rng.random() * len(waiting) < len(interleaved):
                 steps += _possible_steps(interleaved.pop(), other_rng, layout)
+            while added_rng.random() * len(waiting) < len(added):
+                steps += _possible_steps(added.pop(), added_rng, layout)
             draw, tries = waiting.popleft()
             drawn = _possible_steps(draw, rng, layout)
             steps += drawn

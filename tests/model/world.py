@@ -25,6 +25,7 @@ from tests.model.reference.failure import Failure
 from tests.model.reference.layout import REGIONS, Layout
 from tests.model.reference.model import Model
 from tests.model.reference.typed import TypedKey
+from tests.model.tables import Tables
 from tests.model.values import VALUE_BYTES_MAX
 from tests.support.processes import tiny_store
 
@@ -57,6 +58,7 @@ class World:
         has_conditional_writes: the cluster has answered its first conditional call.
         follows_feeds: the step FollowFeeds has run.
         cache: the evicting keyspace, once the step UseCache has run.
+        tables: the table with indexes, once the step UseTables has run.
     """
 
     def __init__(
@@ -116,6 +118,7 @@ class World:
         self.follows_feeds = False
         self.consumers = Consumers(self)
         self.cache: Cache | None = None
+        self.tables: Tables | None = None
 
     def seeds(self) -> list[str]:
         return [self.cluster.node(node).address for node in self.layout.members]

@@ -13,9 +13,11 @@ from tests.model.steps import (
     keyspaces,
     listings,
     nodes,
+    pages,
     redis,
     regions,
     runs,
+    tables,
     typed,
     users,
 )
@@ -33,9 +35,11 @@ __all__ = [
     "keyspaces",
     "listings",
     "nodes",
+    "pages",
     "redis",
     "regions",
     "runs",
+    "tables",
     "typed",
     "users",
 ]

@@ -25,6 +25,8 @@ INTERLEAVED_DRAWS: list[tuple[Draw, int]] = []
 """Drawn between the others from a random stream of their own, so that they do not change which
 other steps a seed gives. They must leave the layout unchanged.
 """
+ADDED_DRAWS: list[tuple[Draw, int]] = []
+"""Like INTERLEAVED_DRAWS, but from a third stream, so that they do not change those either."""
 
 
 class Step:
@@ -51,7 +53,11 @@ class Step:
 
 
 def step(
-    per_round: int = 0, *, needs_users: bool = False, is_interleaved: bool = False
+    per_round: int = 0,
+    *,
+    needs_users: bool = False,
+    is_interleaved: bool = False,
+    is_added: bool = False,
 ) -> Callable[[type], type]:
     """Make a class a frozen dataclass and register it. Its `draw` is called `per_round` times."""
 
@@ -61,6 +67,7 @@ def step(
         cls.needs_users = needs_users
         if per_round:
             draws = USER_DRAWS if needs_users else INTERLEAVED_DRAWS if is_interleaved else DRAWS
+            draws = ADDED_DRAWS if is_added else draws
             (REGION_DRAWS if cls.needs_regions else draws).append((cls.draw, per_round))
         return cls
 

@@ -13,12 +13,15 @@ from tests.model.steps.jobs import CommandStep
 from tests.model.steps.nodes import ChangeMembers, Converge
 from tests.model.steps.redis import RedisFlush, RedisSetIf
 from tests.model.steps.runs import Run
+from tests.model.steps.tables import TableStep
 
 
 def is_regional(candidate: Step) -> bool:
     """Return whether a step needs only its own region. Paxos and the commands need more."""
     is_global = (
-        isinstance(candidate, ChangeMembers | CommandStep | RedisFlush | RedisSetIf | Run)
+        isinstance(
+            candidate, ChangeMembers | CommandStep | RedisFlush | RedisSetIf | Run | TableStep
+        )
         or type(candidate).__module__ in (conditional.__name__, keyspaces.__name__)
         or getattr(candidate, "key", "").startswith("typed:list")
     )
