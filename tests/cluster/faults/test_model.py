@@ -4,9 +4,15 @@ from __future__ import annotations
 
 import itertools
 import time
+from collections import Counter
+from contextlib import ExitStack
 
 import pytest
 
+from kvclient._api.tables.indexer import Indexer
+from kvclient._api.tables.query import Query
+from kvclient._api.tables.store import TableStore
+from tests.model.reference.failure import Failure
 from tests.model.reference.layout import Layout
 from tests.model.replay import parse_steps
 from tests.model.runner import Runner
@@ -14,7 +20,10 @@ from tests.model.steps.base import STEP_TYPES
 from tests.model.steps.caches import UseCache
 from tests.model.steps.feeds import FollowFeeds
 from tests.model.steps.keys import Put, PutMany
+from tests.model.steps.tables import TableStep, UseTables
 from tests.model.steps.typed import KEYS as TYPED_KEYS
+from tests.model.tables import Tables
+from tests.model.world import World
 from tests.support.scale import is_soak, lasting
 
 # The harness has its own time limits, which name what hangs. Shrinking a failure takes time too.
@@ -63,6 +72,8 @@ def test_one_round_of_all_steps_agrees_with_the_model(tmp_path):
     steps = runner.steps_of(QUICK_SEED, collection_max=QUICK_COLLECTION)
     for costly in (FollowFeeds(), UseCache()):  # The next test covers these.
         steps.remove(costly)
+    # The tests of tables below cover these.
+    steps = [step for step in steps if not isinstance(step, TableStep | UseTables)]
     check(runner, steps, tmp_path, f"seed {QUICK_SEED}")
 
 
@@ -319,3 +330,122 @@ def test_transactions_and_scripts_agree_with_the_model_while_a_node_is_down(tmp_
     assert result.failure is None
     assert result.notes["runs acknowledged"] == 6
     assert result.notes["typed keys compared"] >= 18
+
+
+# ---- tables and pages ----------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_tables_and_pages_agree_with_the_model_while_a_node_is_down(tmp_path):
+    steps = parse_steps(
+        """
+        UseTables()
+        TableWrite(method='put_many', ids=['r0', 'r1', 'r2', 'r3'], tags='xy', at=0, owner='ann')
+        TableWrite(client='async', ids=['r4'], tags='x', ttl=1)
+        TableCrash(tags='z', at=2, requests=3)
+        TableRace(writers=3, seed=1)
+        PutMany(count=20)
+        PutMany(collection='room', count=20)
+        Kill(node='n1')
+        TableWrite(client='b', method='modify', ids=['r1'], tags='xz', at=1, owner='ben', ttl=3600)
+        TableWrite(method='modify', ids=['r1'], tags='xz', at=1, owner='ben')
+        TableCrash(ids=['r2'], tags='xz', at=0, requests=5)
+        TableCrash(method='put_many', ids=['r0', 'r3'], tags='xyz', at=1, requests=11)
+        TableFind(client='async', value='x')
+        TableFind(client='async', value='x', reverse=True, size=1)
+        TableAddIndex()
+        TableWrite(ids=['r3'], tags='y', at=3, owner='ben')
+        TableFind(client='b', index='owner', value='ben', size=1)
+        TableRace(seed=2)
+        TableBypass(tags='xy', at=1, owner='ann')
+        TableBypass(client='async', id='r1', tags='z', owner='ann')
+        TableFind(client='new', value='y', start=1, end=3, size=2)
+        ListPages(method='items', size=7)
+        RangePages(client='async', collection='room', reverse=True, size=5)
+        Converge()
+        TableWrite(method='delete', ids=['r1'])
+        TableWrite(client='async', method='delete_many', ids=['r0', 'r1', 'r2'])
+        """
+    )
+    result = Runner().run(steps, tmp_path)
+    assert result.failure is None
+    assert len(result.steps) == len(steps) + 1
+    assert result.notes["table writes crashed"] > 0
+    assert result.notes["table builds"] == 3
+    assert result.notes["table rows compared"] > 50
+    assert result.notes["pages compared"] == 7
+
+
+def remove_old_entries_before_the_commit(monkeypatch):
+    def stage(self, attempts, until):
+        real(self, attempts, until)
+        old = [entry for each in attempts for entry in each.plan.replaced()]
+        self.store.run(self.store.deletes(old), until)
+
+    real = Indexer.stage
+    monkeypatch.setattr(Indexer, "stage", stage)
+
+
+def trust_every_entry(monkeypatch):
+    def check_entries(self, entries, indexes, until):
+        records, stale = real(self, entries, indexes, until)
+        for entry in entries:
+            records[entry.slot.record_id].slots.add(entry.slot)
+        return records, stale
+
+    real = TableStore.check
+    monkeypatch.setattr(TableStore, "check", check_entries)
+
+
+def return_a_record_for_each_entry(monkeypatch):
+    def check_entries(self, entries, indexes, until):
+        counts.update(entry.slot.key for entry in entries)
+        return real_check(self, entries, indexes, until)
+
+    def matches(self, count, after):
+        counts.clear()
+        return [
+            each for each in real_matches(self, count, after) for _ in range(counts[each.place])
+        ]
+
+    counts, real_check, real_matches = Counter(), TableStore.check, Query._matches
+    monkeypatch.setattr(TableStore, "check", check_entries)
+    monkeypatch.setattr(Query, "_matches", matches)
+
+
+PLANTED_MISTAKES = {
+    remove_old_entries_before_the_commit: "missing record",
+    trust_every_entry: "wrong match",
+    return_a_record_for_each_entry: "repeated record",
+}
+
+
+@pytest.mark.slow
+def test_a_planted_mistake_against_each_promise_of_a_table_is_found(tmp_path):
+    """Each mistake shows only after a crash, so the steps crash a write at each of its requests."""
+    steps = parse_steps(
+        "".join(
+            f"TableWrite(tags='x', at=1)\n"
+            f"TableCrash(tags='y', at=1, requests={requests})\n"
+            f"TableWrite(ids=['r{requests}'], method='delete')\n"
+            f"TableCrash(ids=['r{requests}'], tags='z', requests={requests})\n"
+            f"TableWrite(ids=['r{requests}'], tags='z')\n"
+            f"TableFind(value='z', size=100)\n"
+            for requests in range(2, 7)
+        )
+    )
+
+    def run(table):
+        world.tables = Tables(world, table)
+        for step in steps:
+            step.run(world)
+
+    with ExitStack() as stack:
+        world = World(stack, tmp_path, Layout(), None)
+        UseTables().run(world)
+        run("correct")
+        for plant, kind in PLANTED_MISTAKES.items():
+            with pytest.MonkeyPatch.context() as monkeypatch:
+                plant(monkeypatch)
+                with pytest.raises(Failure, match=f"^{kind}: "):
+                    run(plant.__name__)
