@@ -7,11 +7,10 @@ from typing import Never, Self, TypeVar
 
 from kvclient._base.advice import hide_catch_alls, wrong_call
 from kvclient._base.sources import async_listed
-from kvclient._base.url_text import from_url_text
 from kvclient._calls import page_tokens
 from kvclient._calls.async_one_pass import AsyncOnePass
 from kvclient._calls.read_ahead import ReadAhead
-from kvclient._calls.scan_position import ScanPosition, as_cursor
+from kvclient._calls.scan_position import ScanPosition
 from kvclient.errors import MultipleValues
 from kvclient.results import Page
 from kvproto import kv_pb2 as pb
@@ -73,15 +72,17 @@ class AsyncListing(AsyncOnePass[RowT]):
             raise wrong_call("page", unknown)
         scope = self._position.scope
         size, start = page_tokens.page_size(size), page_tokens.position_of(after, scope)
-        position = self._position.for_page(size, as_cursor(start) if start else None)
+        position = self._position.for_page(size, start)
         items = await async_listed(AsyncListing(position, self._fetch_page, self._convert))
+        if not position.place:
+            return Page(items, None)
         # A full page can be the last, which only a search for one more row shows.
-        rest = self._position.for_page(1, position.cursor)
+        rest = self._position.for_page(1, position.place)
         while not rest.has_entries and (request := rest.next_request()) is not None:
             rest.accept_page(await self._fetch_page(request, None))
         if not rest.has_entries:
             return Page(items, None)
-        return Page(items, page_tokens.token_for(from_url_text(rest.cursor), scope))
+        return Page(items, page_tokens.token_for(rest.place, scope))
 
     def read_ahead(self) -> Self:
         """Read several partitions of a keyspace at once, before their rows are needed.

@@ -43,6 +43,8 @@ class ScanPosition:
         """
         self._request = request
         self._is_whole = limit is None and cursor is None
+        self._returned = b""
+        """The key of the last row that was returned, here or on the previous `page`."""
         self.ahead: ReadAhead | None = None
         """The pages after the current one, if the scan reads ahead."""
         self._left = limit
@@ -80,22 +82,40 @@ class ScanPosition:
         """Whether the current page has rows left."""
         return bool(self._rows)
 
-    def for_page(self, size: int, cursor: str | None) -> Self:
-        """Return the position of another scan of the same keys, which reads `size` rows."""
+    @property
+    def place(self) -> bytes:
+        """The position for `for_page`, or b"" if the scan is complete.
+
+        In a collection it is a key, because a node's cursor is valid only with the same bounds.
+        """
+        cursor = self.cursor
+        return self._returned if cursor and self._request.collection else from_url_text(cursor)
+
+    def for_page(self, size: int, after: bytes | None) -> Self:
+        """Return the position of a scan that reads `size` of the same keys, after a `place`."""
         if not self._is_whole:
             raise InvalidRequest(
                 "page() cannot be combined with limit= or cursor=: give it a size and after="
             )
-        return type(self)(deepcopy(self._request), limit=size, cursor=cursor)
+        request = deepcopy(self._request)
+        if not (after and request.collection):
+            return type(self)(request, limit=size, cursor=_as_cursor(after) if after else None)
+        if request.reverse:
+            request.end = min(request.end or after, after)
+        else:
+            request.start = max(request.start, after + b"\0")
+        position = type(self)(request, limit=size, cursor=None)
+        position._returned = after  # noqa: SLF001 -- of its own class
+        return position
 
     def next_request(self) -> pb.ListRequest | None:
         """Return the request for the next page, or None if the scan is complete."""
+        if self._left == 0:  # The cursor must stay in the current page, which may have rows left.
+            return None
         if self._next is not None:
             if not self._next:
                 return None
             self._page, self._last, self._next = self._next, self._skipped, None
-        if self._left == 0:
-            return None
         self._request.cursor = self._page
         # A resumed page starts with rows to skip, so the limit cannot be applied to it.
         self._request.limit = 0 if self._last else self._left or 0
@@ -117,7 +137,7 @@ class ScanPosition:
         if not self._rows or self._left == 0:
             return None
         row = self._rows.popleft()
-        self._last = row.key
+        self._last = self._returned = row.key
         if self._left is not None:
             self._left -= 1
         return row
@@ -139,11 +159,10 @@ class ScanPosition:
 
 def write_cursor(page: bytes, last: bytes) -> str:
     """Encode a page's start position and the last key returned from it as a cursor string."""
-    return as_cursor(len(page).to_bytes(_LENGTH_BYTES, "big") + page + last)
+    return _as_cursor(len(page).to_bytes(_LENGTH_BYTES, "big") + page + last)
 
 
-def as_cursor(data: bytes) -> str:
-    """Return the cursor string for the bytes of a position."""
+def _as_cursor(data: bytes) -> str:
     return base64.urlsafe_b64encode(data).decode()
 
 

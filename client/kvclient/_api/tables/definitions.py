@@ -75,7 +75,7 @@ class Field(NamedTuple):
         return [*self._by_key(document, checks_types=False).values()]
 
     def keys(self, document: Document, *, checks_types: bool) -> list[bytes]:
-        """Return their distinct sort keys in order. With `checks_types`, others raise ValueError."""
+        """Return their distinct keys in order. With `checks_types`, others raise ValueError."""
         return sorted(self._by_key(document, checks_types=checks_types))
 
     def _by_key(self, document: Document, *, checks_types: bool) -> dict[bytes, object]:
