@@ -20,6 +20,7 @@ from tests.support.call_table.faults import FAULTS, PAUSES, rows_for
 from tests.support.call_table.plain_rows import PLAIN_ROWS
 from tests.support.call_table.rounds import ROUNDS, run_round, run_table, selected
 from tests.support.call_table.stock_rows import STOCK_ROWS
+from tests.support.call_table.table_rows import TABLE_ROWS
 from tests.support.call_table.typed_rows import TYPED_ROWS
 from tests.support.measurements import report_measurements
 from tests.support.scale import soak_bound
@@ -27,13 +28,16 @@ from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
-ROWS = [*PLAIN_ROWS, *TYPED_ROWS]
+ROWS = [*PLAIN_ROWS, *TYPED_ROWS, *TABLE_ROWS]
 
 CLASSES_WITHOUT_CALLS = {"Session", "TLS"}
 NOT_DATA_CALLS = {
     # These return a handle or a view, and send nothing.
     "as_codec", "as_json", "as_model", "as_text", "collection", "decoded", "hash", "hyperloglog",
     "keyspace", "list", "set", "sorted_set", "start_session", "stored", "Listing.__iter__",
+    "table", "Table.find",
+    # These take seconds, and combine scans with the writes of `Table.put_many`.
+    "Table.build_indexes", "Table.drop_unused_indexes",
     # These belong to the object, and not to its data.
     "__getattr__",
     "__init__", "__reduce__", "__repr__", "close", "Client.__enter__", "Client.__exit__",
