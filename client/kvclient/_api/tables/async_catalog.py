@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import closing, contextmanager
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -97,7 +97,7 @@ class AsyncCatalog:
             await turn.wait(timeout_s / 2, stall_s=timeout_s)
             if (copy := self._copy()) and since_boot() - copy.read_at < age_s:
                 return copy.declarations
-            with nullcontext() if copy is None else _in_background():
+            with _in_background():  # Any one of several callers may be the one that reads.
                 return await self.read(until)
 
     def _copy(self) -> _Copy | None:
