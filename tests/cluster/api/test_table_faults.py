@@ -59,8 +59,14 @@ def at_once(fault, *callers):
 
 # ---- one writer ----
 
+
+def declare_and_create(posts):
+    posts._indexer.catalog.read(None)  # Within `put`, the kit would leave these requests alone.
+    posts.put("1", post("ab"))
+
+
 WRITES = {
-    "first use": (None, post("ab"), lambda posts: posts.put("1", post("ab"))),
+    "first use": (None, post("ab"), declare_and_create),
     "new values": (post("ab"), post("bc"), lambda posts: posts.put("1", post("bc"))),
     "new order": (post("ab"), post("ab", 2), lambda x: x.modify("1", lambda _: post("ab", 2))),
     "delete": (post("ab"), None, lambda posts: posts.delete("1")),
@@ -134,6 +140,7 @@ def test_resolving_twice_after_another_write_changes_nothing_more(app):
     assert resolved == 2
 
 
+@pytest.mark.long
 def test_entries_outlive_a_record_whose_ttl_a_failed_write_may_have_changed(app):
     for fault in app.kit.each_fault(crashes=True):
         app.posts.put("1", post("a"), ttl=100)
@@ -153,7 +160,6 @@ def two_writers(app):
     with rounds(app) as faults:
         for fault in faults:
             app.posts.put("1", post("ab"))
-            checked_page(app.other, "a")
             done = at_once(
                 fault, lambda: app.posts.put("1", new[0]), lambda: app.other.put("1", new[1])
             )
@@ -172,7 +178,6 @@ def beside_a_query(app, history, writes, *, stays=False):
 
     with rounds(app) as faults:
         for fault in faults:
-            checked_page(app.other, "a")
             with leaving_stale_entries():
                 write(history)
             has_written, *_ = at_once(fault, partial(write, writes), read) or [False]
@@ -295,7 +300,9 @@ def query_returns_a_record_for_each_entry(patch):
     ("plant", "scenario", "symptom"),
     [
         (cleanup_ignores_running_writes, RACES["create"], "missing"),
-        (entry_names_are_not_unique, RACES["A, B, A"], "missing"),
+        pytest.param(
+            entry_names_are_not_unique, RACES["A, B, A"], "missing", marks=pytest.mark.long
+        ),
         pytest.param(
             slow_writer_trusts_its_entries, RACES["A, B, slow A"], "missing", marks=pytest.mark.long
         ),

@@ -218,6 +218,8 @@ def test_writers_of_one_record_lose_nothing_and_leave_few_entries_while_a_node_d
             list(threads.map(write, range(3)))
         assert len(entries(db)) < 20  # 90 were needed at some time.
         assert assert_indexed(db, "1", "abcd")["1"]["rank"] == 45
+        posts_of(db).put("1", post("ab"))  # The racing writers may have left an outdated list.
+        assert_indexed(db, "1", "abcd")
         assert len(entries(db)) == 2
     finally:
         kit.undo_faults()
