@@ -105,14 +105,14 @@ class Keyspace(
             TypeError: pydantic cannot convert the model, or it has no such field as an index names.
             InvalidRequest: The name of the table or of an index is invalid.
         """
-        indexes = {} if indexes is None else indexes
         if model is None:
-            return Table(self, name, JSON, indexes, Field.untyped)
+            return Table(self, name, JSON, indexes, Field.untyped, has_hooks=False)
         value_format = self.as_model(model)._format  # noqa: SLF001 -- its own view
         from kvclient._api.tables import model_fields  # noqa: PLC0415 -- it needs pydantic
 
         field_of = partial(model_fields.model_field, cast("Any", model))
-        return Table(self, name, value_format, indexes, field_of)
+        has_hooks = model_fields.has_hooks(cast("Any", model))
+        return Table(self, name, value_format, indexes, field_of, has_hooks=has_hooks)
 
     def as_text(self) -> TypedKeyspace[str]:
         """Return a view of this keyspace whose values are str, stored as UTF-8.

@@ -211,6 +211,15 @@ class ListingAdvice:
         )
 
 
+class QueryAdvice:
+    """Refuses the operators that would have to run a table's query."""
+
+    if not TYPE_CHECKING:
+        __bool__ = __contains__ = refusal(
+            "a query has not read its records yet: test the items of page(1), or loop over it"
+        )
+
+
 class LoopAdvice:
     """Empty sync counterpart of `AsyncLoopAdvice`."""
 

@@ -3,7 +3,7 @@
 import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import pytest
 
@@ -278,3 +278,58 @@ def test_a_copy_of_a_table_can_be_queried_built_and_written(kit, db, tmp_path, t
     assert len(assert_indexed(copy, "12", "abc")) == 2
     assert posts.ttl("2") <= 1_000
     db.drop_keyspace(tool)
+
+
+@dataclass
+class Named:
+    name: str
+
+
+@dataclass
+class Folded:
+    name: str
+    folded: str = ""
+    groups: list[str] = field(default_factory=lambda: ["all"])
+
+    def __post_init__(self):
+        self.folded = self.name.casefold()
+
+
+def test_a_build_stores_the_fields_that_the_model_computes(db):
+    old = db.table("users", Named)
+    old.put("1", Named("Ada"))
+    new = db.table("users", Folded, indexes={"name": Index("folded"), "group": Index("groups")})
+    assert new.build_indexes().indexed == 1
+    assert [*new.find(name="ada")] == [*new.find(group="all")] == [("1", Folded("Ada"))]
+    assert [*new.find(name="")] == []
+
+    old.modify("1", lambda _: Named("Zed"))
+    assert [*new.find(name="ada")] == []
+    assert new.build_indexes().indexed == 1
+    assert [*new.find(name="zed")] == [("1", Folded("Zed"))]
+    assert new.build_indexes().indexed == 0
+
+
+def test_a_query_declares_no_index_that_the_writers_would_have_to_maintain(db):
+    old = db.table("posts")
+    old.put("1", {"title": "short"})
+    with pytest.raises(IndexIncomplete):
+        db.table("posts", indexes={"title": Index("title", order="title")}).find(title="a").page(1)
+    old.put("2", {"title": "too long for an order" * 100})
+
+
+def test_a_handle_that_names_no_indexes_drops_none(db):
+    posts = db.table("posts", indexes={"tag": Index("tag")})
+    posts.put("1", {"tag": "a"})
+    with pytest.raises(InvalidRequest):
+        db.table("posts").drop_unused_indexes()
+    assert [*posts.find(tag="a")] == [("1", {"tag": "a"})]
+
+
+def test_touch_keeps_a_record_in_its_indexes_and_delete_reports_it(kit, db):
+    posts = db.table("posts", indexes={"tag": Index("tag")})
+    posts.put("1", {"tag": "a"}, ttl=60)
+    assert [posts.touch(each, ttl=3600) for each in "12"] == [True, False]
+    kit.advance(600)
+    assert [*posts.find(tag="a")] == [("1", {"tag": "a"})]
+    assert [posts.delete("1"), posts.delete("1")] == [True, False]

@@ -171,7 +171,7 @@ def test_entries_expire_shortly_after_their_record_however_its_ttl_is_set(kit, d
         (lambda: posts.put("1", post("ab"), ttl=at), 7_000),
         (lambda: posts.put_many([("1", post("ab"), 2_000)], ttl=9), 2_000),
         (lambda: posts.put_many({"1": post("ab")}, ttl=4_000), 4_000),
-        (lambda: posts.delete("1") or posts.modify("1", lambda _: post("ab")), default or math.inf),
+        (lambda: posts.delete("1") and posts.modify("1", lambda _: post("ab")), default or math.inf),
     ):
         write()
         assert posts.ttl("1") == pytest.approx(ttl, abs=60)
@@ -300,6 +300,7 @@ def test_one_prefix_grants_a_table_and_a_reader_needs_no_write_right(secured):
         db.create_user("reader", password=PASSWORD, rights=[read])
         wait_for_topology(db)
     with client_of(secured, "writer", 30) as writer, client_of(secured, "reader", 30) as reader:
+        assert ids(posts_of(reader).find(tag="a")) == []
         posts_of(writer).put_many({"1": post("a"), "2": post("")})
         with leaving_stale_entries():
             posts_of(writer).put("2", post("a"))

@@ -171,20 +171,21 @@ class AsyncBuild:
     ) -> list[Attempt]:
         """Return an attempt for each record that lacks an entry, or may lack one."""
         store, attempts = self._store, []
+        values = {x: self._indexer.model.as_read(state.value or b"") for x, state in states.items()}
         expected: list[tuple[bytes, IndexEntry]] = []
         for record_id, state in states.items():
             try:
                 slots = store.layout.slots(
                     declarations.indexes,
                     record_id,
-                    state.value,
+                    values[record_id],
                     is_strict=True,
                     own=self._catalog.own,
                 )
             except InvalidRequest as error:
                 self._unfit[record_id.decode()] = error
                 continue
-            listed = state.listed(slots)
+            listed = state.listed(slots) if values[record_id] == state.value else {}
             expected += [(record_id, IndexEntry(*each)) for each in listed.items()]
             lasting = sum(each.lasts_for(state.expires_ms) for each in listed.values())
             if lasting < sum(map(len, slots.values())):
@@ -195,7 +196,7 @@ class AsyncBuild:
             if not responses.is_found(get):
                 states[record_id] = replace(states[record_id], entry_list=None)
                 attempts.append(record_id)
-        return [Attempt(x, states[x], states[x].value, None, True) for x in dict.fromkeys(attempts)]
+        return [Attempt(x, states[x], values[x], None, True) for x in dict.fromkeys(attempts)]
 
     # ---- entries and lists ----
 

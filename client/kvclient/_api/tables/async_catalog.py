@@ -20,7 +20,13 @@ from kvclient._api.tables.declarations import Declarations, StoredIndex
 from kvclient._api.tables.definitions import Definition
 from kvclient._base.background import async_sleep, is_background
 from kvclient._calls.formats import Format
-from kvclient.errors import IndexIncomplete, InvalidRequest, Unavailable, Uncertain
+from kvclient.errors import (
+    IndexIncomplete,
+    InvalidRequest,
+    PermissionDenied,
+    Unavailable,
+    Uncertain,
+)
 from kvproto.process.real_time import monotonic, since_boot
 
 INTERVAL_S = 4.0
@@ -73,10 +79,10 @@ class AsyncCatalog:
         return await self._no_older_than(INTERVAL_S, until)
 
     async def complete(self, definition: Definition, until: float | None) -> StoredIndex:
-        """Return one of the program's own indexes, or raise IndexIncomplete."""
-        index = (await self.current(until)).find(definition)
+        """Return one of the program's own indexes for a query, or raise IndexIncomplete."""
+        index = (await self._no_older_than(INTERVAL_S / 2, until, is_query=True)).find(definition)
         if index is None or not index.is_complete:
-            index = (await self.read(until)).find(definition)
+            index = (await self.read(until, is_query=True)).find(definition)
         if index is None or not index.is_complete:
             raise IndexIncomplete(
                 f"the index {definition.name!r} of table {self._store.layout.table!r} is new or "
@@ -89,22 +95,24 @@ class AsyncCatalog:
         """Wait until every process follows the declarations as they are now."""
         await async_sleep(INTERVAL_S * _CLOCK_MARGIN)
 
-    async def _no_older_than(self, age_s: float, until: float | None) -> Declarations:
-        if (copy := self._copy()) and since_boot() - copy.read_at < age_s:
+    async def _no_older_than(
+        self, age_s: float, until: float | None, *, is_query: bool = False
+    ) -> Declarations:
+        if (copy := self._copy(is_query=is_query)) and since_boot() - copy.read_at < age_s:
             return copy.declarations
         timeout_s = left_s(until) or self._store.connection.timeout_s
         with closing(AsyncUpdateTurn((id(self._store.connection), *self._name, "table"))) as turn:
             await turn.wait(timeout_s / 2, stall_s=timeout_s)
-            if (copy := self._copy()) and since_boot() - copy.read_at < age_s:
+            if (copy := self._copy(is_query=is_query)) and since_boot() - copy.read_at < age_s:
                 return copy.declarations
             with _in_background():  # Any one of several callers may be the one that reads.
-                return await self.read(until)
+                return await self.read(until, is_query=is_query)
 
-    def _copy(self) -> _Copy | None:
+    def _copy(self, *, is_query: bool = False) -> _Copy | None:
         copy = _copies.get(self._store.connection, {}).get(self._name)
         if copy is None or copy.generation != self._generation():
             return None
-        return copy if all(map(copy.declarations.find, self.own)) else None
+        return copy if is_query or all(map(copy.declarations.find, self.own)) else None
 
     def _generation(self) -> Hashable:
         """Return a value that changes when the keyspace is flushed, or dropped and created."""
@@ -113,14 +121,24 @@ class AsyncCatalog:
         router = cluster.engine.router
         return router.rollbacks, router.generation_of(self._store.db.name)
 
-    async def read(self, until: float | None) -> Declarations:
-        """Read the declarations, and add the program's own indexes if they are missing."""
+    async def read(self, until: float | None, *, is_query: bool = False) -> Declarations:
+        """Read the declarations, and add the program's own indexes if they are missing.
+
+        A query adds none to a table that is in use, whose writers would have to maintain them.
+        """
         while True:
             read_at, found = since_boot(), await self.stored(until)
             self._refuse_eviction(found)
-            if found is not None and all(map(found.find, self.own)):
+            if found is not None and (is_query or all(map(found.find, self.own))):
                 break
-            await self._declare(is_new=found is None)
+            # Every writer stores declarations before its first record, so none can be in flight.
+            is_empty = found is None and bool(self.own) and not await self._has_records()
+            try:
+                await self._declare(is_empty=is_empty)
+            except PermissionDenied:
+                if not is_query:
+                    raise
+                return Declarations().adding(self.own, is_complete=is_empty)
             until = None  # The table's first use can have scanned the keyspace.
         copies = _copies.setdefault(self._store.connection, {})
         if len(copies) >= _CACHED_TABLES:
@@ -141,12 +159,8 @@ class AsyncCatalog:
                 "the table in a keyspace without eviction"
             )
 
-    async def _declare(self, *, is_new: bool) -> None:
-        """Add the program's indexes. They are complete only if the table has never been used.
-
-        Every writer stores declarations before its first record, so no record can be in flight.
-        """
-        is_empty = is_new and bool(self.own) and not await self._has_records()
+    async def _declare(self, *, is_empty: bool) -> None:
+        """Add the program's indexes. They are complete only if the table has never been used."""
 
         def declared(old: Declarations | None) -> Declarations:
             return (old or Declarations()).adding(self.own, is_complete=is_empty and old is None)

@@ -24,6 +24,7 @@ from kvclient._api.tables.entries import (
     parse_entries,
     removable,
 )
+from kvclient._api.tables.model_view import ModelView
 from kvclient._base.key_names import Entry, describe
 from kvclient._base.ttl import TTL, ExpiresAt
 from kvclient._calls import validation
@@ -52,8 +53,8 @@ class Attempt:
 class AsyncIndexer:
     """Maintains all declared indexes of one table."""
 
-    def __init__(self, store: AsyncTableStore, catalog: AsyncCatalog) -> None:
-        self.store, self.catalog = store, catalog
+    def __init__(self, store: AsyncTableStore, catalog: AsyncCatalog, model: ModelView) -> None:
+        self.store, self.catalog, self.model = store, catalog, model
 
     async def stage(self, attempts: Sequence[Attempt], until: float | None) -> None:
         """Add the entries that the new versions need. A failure becomes the attempt's `error`."""

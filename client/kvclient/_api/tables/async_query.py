@@ -14,7 +14,7 @@ from kvclient._api.tables.async_store import left_s
 from kvclient._api.tables.declarations import StoredIndex
 from kvclient._api.tables.entries import parse_entries
 from kvclient._api.tables.selection import Selection
-from kvclient._base.advice import AsyncLoopAdvice, ListingAdvice, hide_catch_alls, wrong_call
+from kvclient._base.advice import AsyncLoopAdvice, QueryAdvice, hide_catch_alls, wrong_call
 from kvclient._base.sources import async_listed
 from kvclient._calls import page_tokens, validation
 from kvclient._calls.formats import Format, T, decode_key
@@ -34,7 +34,7 @@ class _Match(NamedTuple):
     value: bytes
 
 
-class AsyncQuery(AsyncLoopAdvice, ListingAdvice, Generic[T]):
+class AsyncQuery(AsyncLoopAdvice, QueryAdvice, Generic[T]):
     """The records that a table's `find` selects: `async for id, record in query`, or `page`.
 
     Each loop and each page reads the index again. A loop returns no record twice, and keeps the ids
@@ -49,6 +49,7 @@ class AsyncQuery(AsyncLoopAdvice, ListingAdvice, Generic[T]):
         timeout: float | None,
     ) -> None:
         self._store, self._catalog = indexer.store, indexer.catalog
+        self._model = indexer.model
         self._format, self._selection, self._timeout = value_format, selection, timeout
 
     @hide_catch_alls
@@ -99,7 +100,6 @@ class AsyncQuery(AsyncLoopAdvice, ListingAdvice, Generic[T]):
     async def _matches(self, count: int, after: bytes | None) -> list[_Match]:
         """Return at least `count` records that follow a place, or all of them, in their order."""
         selection = self._selection
-        await self._catalog.declare_once(self._timeout)
         index = await self._catalog.complete(selection.definition, self._until())
         matches: dict[bytes, _Match] = {}
         scanned_to, limit = after, min(count, _MOST_ENTRIES)
@@ -135,6 +135,8 @@ class AsyncQuery(AsyncLoopAdvice, ListingAdvice, Generic[T]):
             for slot in record.slots
             if slot.collection == collection and record.value is not None
         ]
+        if self._model.has_hooks:
+            found = [each for each in found if selection.matches(self._model.as_read(each.value))]
         if len(keys) < limit:
             return None, found
         return entries[-1].slot.key if entries else keys[-1], found

@@ -86,6 +86,15 @@ class AsyncRecordModification(AsyncModification[T]):
             error.resolver = self.write
             raise
 
+    async def write_if_present(self, timeout: float | None) -> bool:
+        """Do as `modify`, for a call that returns whether it has found the record."""
+        try:
+            await self.modify(timeout)
+        except Uncertain as error:
+            error.resolver = self.write_if_present
+            raise
+        return self.state.value is not None
+
     async def _read(self, until: float) -> Found:
         return self._found(await self.indexer.store.read([self.record_id], until))
 
@@ -166,7 +175,7 @@ def single_write(
         indexer,
         BYTES,
         write.record_id,
-        lambda old: old if is_rewrite else new,
+        lambda old: (old and indexer.model.as_read(old)) if is_rewrite else new,
         ttl=write.ttl,
         keep_ttl=write.keep_ttl,
         always_writes=True,

@@ -43,6 +43,11 @@ class Index:
                     f"an Index takes the name of one field, got {type(path).__name__}: to index a "
                     "computed or combined value, store it in a field of the record"
                 )
+        if self.order and self.order.startswith("-"):
+            raise TypeError(
+                f"order={self.order!r} would be the name of a field: leave out the minus, and pass "
+                "reverse=True to find()"
+            )
 
 
 class Step(NamedTuple):

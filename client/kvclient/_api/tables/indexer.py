@@ -25,6 +25,7 @@ from kvclient._api.tables.entries import (
     parse_entries,
     removable,
 )
+from kvclient._api.tables.model_view import ModelView
 from kvclient._api.tables.store import TableStore, left_s
 from kvclient._base.key_names import Entry, describe
 from kvclient._base.ttl import TTL, ExpiresAt
@@ -54,8 +55,8 @@ class Attempt:
 class Indexer:
     """Maintains all declared indexes of one table."""
 
-    def __init__(self, store: TableStore, catalog: Catalog) -> None:
-        self.store, self.catalog = store, catalog
+    def __init__(self, store: TableStore, catalog: Catalog, model: ModelView) -> None:
+        self.store, self.catalog, self.model = store, catalog, model
 
     def stage(self, attempts: Sequence[Attempt], until: float | None) -> None:
         """Add the entries that the new versions need. A failure becomes the attempt's `error`."""

@@ -59,6 +59,23 @@ def model_field(model: Any, path: str) -> Field:
     return Field(tuple(steps), _kind(path, leaves))
 
 
+@lru_cache(maxsize=1024)
+def has_hooks(model: Any) -> bool:
+    """Return whether a model has a validator or a `__post_init__` at any depth."""
+    adapter = TypeAdapter(model)
+    adapter.rebuild()
+    pending: list[object] = [adapter.core_schema]
+    while pending:
+        if isinstance(part := pending.pop(), dict):
+            name = part.get("type")
+            if isinstance(name, str) and (name.startswith("function-") or part.get("post_init")):
+                return True
+            pending += part.values()
+        elif isinstance(part, list | tuple):
+            pending += part
+    return False
+
+
 def _alternatives(schema: Schema, shared: dict[str, Schema], seen: set[str]) -> Iterator[Schema]:
     """Yield the types of a value or of its items, without wrappers such as validators."""
     name = schema["type"]

@@ -16,7 +16,7 @@ from kvclient._api.tables.entries import parse_entries
 from kvclient._api.tables.indexer import Indexer
 from kvclient._api.tables.selection import Selection
 from kvclient._api.tables.store import left_s
-from kvclient._base.advice import ListingAdvice, LoopAdvice, hide_catch_alls, wrong_call
+from kvclient._base.advice import LoopAdvice, QueryAdvice, hide_catch_alls, wrong_call
 from kvclient._base.sources import listed
 from kvclient._calls import page_tokens, validation
 from kvclient._calls.formats import Format, T, decode_key
@@ -36,7 +36,7 @@ class _Match(NamedTuple):
     value: bytes
 
 
-class Query(LoopAdvice, ListingAdvice, Generic[T]):
+class Query(LoopAdvice, QueryAdvice, Generic[T]):
     """The records that a table's `find` selects: `for id, record in query`, or `page`.
 
     Each loop and each page reads the index again. A loop returns no record twice, and keeps the ids
@@ -51,6 +51,7 @@ class Query(LoopAdvice, ListingAdvice, Generic[T]):
         timeout: float | None,
     ) -> None:
         self._store, self._catalog = indexer.store, indexer.catalog
+        self._model = indexer.model
         self._format, self._selection, self._timeout = value_format, selection, timeout
 
     @hide_catch_alls
@@ -101,7 +102,6 @@ class Query(LoopAdvice, ListingAdvice, Generic[T]):
     def _matches(self, count: int, after: bytes | None) -> list[_Match]:
         """Return at least `count` records that follow a place, or all of them, in their order."""
         selection = self._selection
-        self._catalog.declare_once(self._timeout)
         index = self._catalog.complete(selection.definition, self._until())
         matches: dict[bytes, _Match] = {}
         scanned_to, limit = after, min(count, _MOST_ENTRIES)
@@ -137,6 +137,8 @@ class Query(LoopAdvice, ListingAdvice, Generic[T]):
             for slot in record.slots
             if slot.collection == collection and record.value is not None
         ]
+        if self._model.has_hooks:
+            found = [each for each in found if selection.matches(self._model.as_read(each.value))]
         if len(keys) < limit:
             return None, found
         return entries[-1].slot.key if entries else keys[-1], found

@@ -73,6 +73,11 @@ class Selection:
             min(end, through + _LAST) if through else end,
         )
 
+    def matches(self, record: bytes) -> bool:
+        """Return whether a record has the value, and an order within the bounds."""
+        values, order = self.definition.keys(document_of(record) or {}, checks_types=False)
+        return self.value in values and order in self.bounds
+
     def require_comparable(self, records: Iterable[bytes]) -> None:
         """Raise TypeError if only one of a bound and a record's order has a time zone."""
         order = self.definition.order

@@ -13,6 +13,7 @@ from kvclient._api.tables.catalog import Catalog
 from kvclient._api.tables.definitions import Definition, Field, Index
 from kvclient._api.tables.indexer import Indexer
 from kvclient._api.tables.layout import Layout, id_bytes
+from kvclient._api.tables.model_view import ModelView
 from kvclient._api.tables.query import Query
 from kvclient._api.tables.selection import Selection
 from kvclient._api.tables.store import ScannedKeys, TableStore
@@ -29,7 +30,7 @@ from kvclient._base.sources import Source, chunks, collected
 from kvclient._base.ttl import TTL
 from kvclient._calls import conditions, validation
 from kvclient._calls.batches import STUCK
-from kvclient._calls.formats import Format, T
+from kvclient._calls.formats import BYTES, Format, T
 from kvclient._calls.scan_iterators import Listing
 from kvclient.errors import InvalidRequest, KVError, PartialFailure, Unavailable
 from kvclient.results import BuildProgress
@@ -52,15 +53,19 @@ class Table(Generic[T]):
         db: ScannedKeys,
         name: str,
         value_format: Format[T],
-        indexes: Mapping[str, Index],
+        indexes: Mapping[str, Index] | None,
         field_of: Callable[[str], Field],
+        *,
+        has_hooks: bool,
     ) -> None:
         self._db, self._format = db, value_format
         self._view = TypedKeys(db, value_format)
         self._layout = Layout(name)
-        self._definitions = _definitions(indexes, field_of)
-        store = TableStore(db, self._layout)
-        self._indexer = Indexer(store, Catalog(store, [*self._definitions.values()]))
+        self._definitions = _definitions({} if indexes is None else indexes, field_of)
+        self._declares_indexes = indexes is not None
+        store, own = TableStore(db, self._layout), [*self._definitions.values()]
+        model = ModelView(value_format, own, has_hooks)
+        self._indexer = Indexer(store, Catalog(store, own), model)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r} of {self._db!r}>"
@@ -271,18 +276,51 @@ class Table(Generic[T]):
         )
         return modification.modify(timeout)
 
-    def delete(self, record_id: str, *, timeout: float | None = None) -> None:
+    def touch(self, record_id: str, *, ttl: TTL, timeout: float | None = None) -> bool:
+        """Give a record and its index entries a new TTL. This writes the record again.
+
+        Args:
+            record_id: The record's id.
+            ttl: Seconds or a timedelta, `math.inf` for no expiry, or an `ExpiresAt`.
+            timeout: Seconds for the whole call, as for `modify`.
+
+        Returns:
+            Whether the record exists.
+
+        Raises:
+            Uncertain: The TTL may have been set. The error's `resolve` completes the call.
+            KVError: Any other failure. The record is unchanged.
+        """
+        if ttl is None:
+            raise InvalidRequest("touch has no TTL to set: pass ttl=seconds, or math.inf for none")
+        validation.ttl_milliseconds(ttl)
+        renewal = RecordModification.of(
+            self._indexer,
+            BYTES,
+            id_bytes(record_id),
+            lambda stored: stored,
+            ttl=ttl,
+            keep_ttl=False,
+            always_writes=True,
+        )
+        return renewal.write_if_present(timeout)
+
+    def delete(self, record_id: str, *, timeout: float | None = None) -> bool:
         """Delete a record and its index entries. Deleting an absent record is not an error.
 
         Args:
             record_id: The record's id.
             timeout: Seconds for the whole call, as for `modify`.
 
+        Returns:
+            Whether the record existed. Of several concurrent callers, one gets True.
+
         Raises:
             Uncertain: The record may have been deleted. The error's `resolve` completes the call.
             KVError: Any other failure. The record is unchanged.
         """
-        single_write(self._indexer, Replacement(id_bytes(record_id), None)).write(timeout)
+        removal = single_write(self._indexer, Replacement(id_bytes(record_id), None))
+        return removal.write_if_present(timeout)
 
     def put_many(
         self,
@@ -358,7 +396,8 @@ class Table(Generic[T]):
 
         Call it once after you have added or changed an index, and after writes that bypassed the
         table, such as an import. It scans the keyspace, and writes each record that lacks an entry
-        again, with the same value and expiry. If an index is new, it first waits for five seconds.
+        again, with the indexed fields that the model computes, and with the same expiry. If an
+        index is new, it first waits for five seconds.
 
         Args:
             watch: Called after each batch of records or entries, with the progress of this call.
@@ -387,8 +426,14 @@ class Table(Generic[T]):
             The names of the dropped indexes.
 
         Raises:
+            InvalidRequest: The handle was made without `indexes`. To drop all, pass `indexes={}`.
             KVError: A request failed. Call this again.
         """
+        if not self._declares_indexes:
+            raise InvalidRequest(
+                f"this would drop every index of table {self.name!r}: pass the indexes to keep to "
+                "table(), or indexes={} to keep none"
+            )
         return Build(self._indexer).drop_unused()
 
 

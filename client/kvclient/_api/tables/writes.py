@@ -87,6 +87,15 @@ class RecordModification(Modification[T]):
             error.resolver = self.write
             raise
 
+    def write_if_present(self, timeout: float | None) -> bool:
+        """Do as `modify`, for a call that returns whether it has found the record."""
+        try:
+            self.modify(timeout)
+        except Uncertain as error:
+            error.resolver = self.write_if_present
+            raise
+        return self.state.value is not None
+
     def _read(self, until: float) -> Found:
         return self._found(self.indexer.store.read([self.record_id], until))
 
@@ -165,7 +174,7 @@ def single_write(
         indexer,
         BYTES,
         write.record_id,
-        lambda old: old if is_rewrite else new,
+        lambda old: (old and indexer.model.as_read(old)) if is_rewrite else new,
         ttl=write.ttl,
         keep_ttl=write.keep_ttl,
         always_writes=True,
