@@ -72,7 +72,7 @@ def _fill(db: Client, posts: Table[Post], records: int, rng: random.Random) -> N
             raise error
 
 
-def _calls(db: Client, posts: Table[Post], rng: random.Random) -> dict[str, Callable[[], object]]:
+def _calls(db: Client, posts: Table[Post], records: int, rng: random.Random) -> dict[str, Callable[[], object]]:
     """Return the calls to time, after storing the records that they change."""
     plain, numbers = db.as_model(Post), count()
     kept = {f"kept{n}": _post(rng) for n in range(_WRITTEN)}
@@ -91,6 +91,10 @@ def _calls(db: Client, posts: Table[Post], rng: random.Random) -> dict[str, Call
         for _ in range(2):
             plain.put(any_of("put"), _post(rng))
 
+    def gets() -> None:
+        for _ in range(8):
+            plain.get(f"posts:old{rng.randrange(records)}")
+
     def retagged(post: Post | None) -> Post | None:
         return post and replace(post, tags=[*post.tags[1:], f"new{next(numbers)}"])
 
@@ -106,8 +110,7 @@ def _calls(db: Client, posts: Table[Post], rng: random.Random) -> dict[str, Call
         lambda: rng.choice(queries).page(20),
         later_page,
     ]
-    references = {_WRITES: writes, _GETS: lambda: [plain.get(any_of("put")) for _ in range(8)]}
-    return dict(zip(_BUDGETS, calls, strict=True)) | references
+    return dict(zip(_BUDGETS, calls, strict=True)) | {_WRITES: writes, _GETS: gets}
 
 
 def _burst_ms(call: Callable[[], object]) -> Iterator[float]:
@@ -127,12 +130,12 @@ def measure(records: int, bursts: int, parent: Path | None) -> dict[str, float]:
     with cluster.started(Wanted(parent=parent)) as target, Client(target.where) as db:
         posts = db.table("posts", Post, indexes=_INDEXES)
         _fill(db, posts, records, rng)
-        calls = _calls(db, posts, rng)
+        calls = _calls(db, posts, records, rng)
         let_rest(target.pids)
         times: dict[str, list[float]] = {name: [] for name in calls}
         for _ in range(bursts):
-            for name, call in calls.items():
-                times[name] += _burst_ms(call)
+            for name in rng.sample([*calls], len(calls)):  # Each burst leaves work for the nodes.
+                times[name] += _burst_ms(calls[name])
     return {name: statistics.median(each) for name, each in times.items()}
 
 
