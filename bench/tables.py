@@ -72,7 +72,9 @@ def _fill(db: Client, posts: Table[Post], records: int, rng: random.Random) -> N
             raise error
 
 
-def _calls(db: Client, posts: Table[Post], records: int, rng: random.Random) -> dict[str, Callable[[], object]]:
+def _calls(
+    db: Client, posts: Table[Post], records: int, rng: random.Random
+) -> dict[str, Callable[[], object]]:
     """Return the calls to time, after storing the records that they change."""
     plain, numbers = db.as_model(Post), count()
     kept = {f"kept{n}": _post(rng) for n in range(_WRITTEN)}

@@ -333,3 +333,12 @@ def test_touch_keeps_a_record_in_its_indexes_and_delete_reports_it(kit, db):
     kit.advance(600)
     assert [*posts.find(tag="a")] == [("1", {"tag": "a"})]
     assert [posts.delete("1"), posts.delete("1")] == [True, False]
+
+
+def test_index_entries_take_no_room_in_the_session(db):
+    session = db.start_session()
+    posts = session.table("posts", indexes={"tag": Index("tags")})
+    posts.put("1", {"tags": ["a"]})
+    size = len(session.session.export())
+    posts.put("1", {"tags": [*range(200)]})
+    assert len(session.session.export()) < size + 100

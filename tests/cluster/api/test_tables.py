@@ -171,7 +171,10 @@ def test_entries_expire_shortly_after_their_record_however_its_ttl_is_set(kit, d
         (lambda: posts.put("1", post("ab"), ttl=at), 7_000),
         (lambda: posts.put_many([("1", post("ab"), 2_000)], ttl=9), 2_000),
         (lambda: posts.put_many({"1": post("ab")}, ttl=4_000), 4_000),
-        (lambda: posts.delete("1") and posts.modify("1", lambda _: post("ab")), default or math.inf),
+        (
+            lambda: posts.delete("1") and posts.modify("1", lambda _: post("ab")),
+            default or math.inf,
+        ),
     ):
         write()
         assert posts.ttl("1") == pytest.approx(ttl, abs=60)

@@ -21,6 +21,7 @@ from kvclient._calls import conditions, responses, validation
 from kvclient._calls.connection_base import LEAST_S
 from kvclient._calls.scan_iterators import Listing
 from kvclient._routing.operation import Operation
+from kvclient._sessions.forgetful import FORGETFUL
 from kvclient.errors import InvalidRequest, KVError, WrongType
 from kvclient.results import Row
 from kvproto.process.real_time import monotonic
@@ -69,11 +70,14 @@ class TableStore:
         self.connection, self._session = db._connection, db._session  # noqa: SLF001 -- its own table
 
     def run(self, operations: Sequence[Operation], until: float | None) -> None:
-        """Run operations at once. Each gets its own result or error."""
+        """Run operations at once, either plain or conditional. Each gets its result or error."""
+        if not operations:
+            return
+        session = self._session if operations[0].kind.is_conditional else FORGETFUL
         if len(operations) == 1:
-            self.connection.finish(operations[0], left_s(until), self._session, as_stored=True)
-        elif operations:
-            self.connection.finish_all_stored(operations, left_s(until), self._session)
+            self.connection.finish(operations[0], left_s(until), session, as_stored=True)
+        else:
+            self.connection.finish_all_stored(operations, left_s(until), session)
 
     def try_to_run(self, operations: Sequence[Operation], until: float | None) -> int:
         """Run writes that only save later work, and return how many have succeeded."""
