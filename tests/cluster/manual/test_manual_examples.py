@@ -97,8 +97,9 @@ def test_pytest_examples_pass(page, default_file, expected_files, tmp_path):
 
 
 @pytest.mark.long
-def test_the_example_shop_passes_its_chaos_test(tmp_path):
-    require_pytest_passes(shutil.copytree(DOCS / "shop", tmp_path / "shop"))
+@pytest.mark.parametrize("half", ["tabs", "not tabs"])
+def test_the_example_shop_passes_its_chaos_test(tmp_path, half):
+    require_pytest_passes(shutil.copytree(DOCS / "shop", tmp_path / "shop"), "-k", half)
 
 
 @pytest.mark.long
