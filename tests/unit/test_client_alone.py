@@ -34,8 +34,9 @@ begun_with = set(sys.modules)  # what .pth files of the environment load is not 
 IMPORT_ALL = """
 import kvclient
 plugin = "kvclient.testing.fixture", "kvclient.testing._url_guard"
+of_models = "kvclient._calls.models", "kvclient._api.tables.model_fields"
 for found in pkgutil.walk_packages(kvclient.__path__, "kvclient."):
-    if found.name not in (*plugin, "kvclient.django", "kvclient._calls.models"):
+    if found.name not in (*plugin, "kvclient.django", *of_models):
         importlib.import_module(found.name)
 """
 
