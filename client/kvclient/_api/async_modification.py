@@ -5,6 +5,8 @@ Invariants:
   uncertain write is resolved instead of repeated.
 - An error of the application's function reaches the caller unchanged.
 - A result that is not written, or such an error, comes only from a value that was committed.
+- A write that follows a plain get compares the value, and not the version. The get can see a
+  proposal that later fails, and the proposal that replaces it can have the same version.
 """
 
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
@@ -23,12 +25,22 @@ from kvclient._base.background import AsyncModifier, async_result_of, async_slee
 from kvclient._base.key_names import describe
 from kvclient._base.randomness import RANDOM
 from kvclient._base.ttl import TTL
-from kvclient._calls import conditions, validation
-from kvclient._calls.async_connection_base import LEAST_S
+from kvclient._calls import conditions, large_values, responses, validation
+from kvclient._calls.async_connection_base import LEAST_S, OPTIONAL_SHARE
 from kvclient._calls.formats import BYTES, Format, T
 from kvclient._calls.update_loop import DELETE, checked_change
 from kvclient._calls.validation import Key
-from kvclient.errors import ConditionFailed, InvalidRequest, Timeout, Uncertain, unrepeatable
+from kvclient._routing.kinds import SESSIONLESS_GET
+from kvclient._routing.operation import Operation
+from kvclient._sessions.forgetful import FORGETFUL
+from kvclient.errors import (
+    ConditionFailed,
+    InvalidRequest,
+    KVError,
+    Timeout,
+    Uncertain,
+    unrepeatable,
+)
 from kvproto.formats.reasons import Reason
 from kvproto.policy.backoff import backoff
 from kvproto.process.real_time import monotonic
@@ -202,6 +214,13 @@ class AsyncModification(Generic[T]):
         )
 
     async def _read(self, until: float) -> Found:
+        """Read with a plain get, which is cheap. Leave every unusual result to `get_latest`."""
+        get = Operation(self.keys.name, self._name, SESSIONLESS_GET, consistency="local")
+        timeout_s = max(LEAST_S, OPTIONAL_SHARE * _left_s(until))
+        with suppress(KVError):
+            await self._connection.finish(get, timeout_s, FORGETFUL, as_stored=True)
+            if not large_values.is_marked(get):
+                return Found(responses.value_of(get), get.timestamp, is_confirmed=False)
         return await self._read_latest(until)
 
     async def _read_latest(self, until: float) -> Found:
@@ -209,9 +228,9 @@ class AsyncModification(Generic[T]):
         return Found(None, 0) if latest is None else Found(latest.value, latest.version)
 
     async def _correction(self, found: Found, until: float) -> Found | None:
-        """Return the key's committed state, unless that is the one which was found."""
+        """Return the key's committed state, unless it has the value that was found."""
         latest = found if found.is_confirmed else await self._read_latest(until)
-        return None if latest.version == found.version else latest
+        return None if latest.value == found.value else latest
 
     def _carried(self, failure: ConditionFailed) -> Found | None:
         """Return the key's state as a failure reports it. One from a receipt lacks the value."""
@@ -235,20 +254,28 @@ class AsyncModification(Generic[T]):
         return encoded
 
     async def _store(self, value: bytes | None, old: Found, until: float) -> ConditionFailed | int:
-        """Replace the version that was found. Return the new version, or the failure."""
-        return await self._complete(value, self._write(value, old.version), until)
+        """Replace what was found. Return the new version, or the failure."""
+        try:
+            return await self._complete(value, self._write(value, old), until)
+        except InvalidRequest:
+            if old.is_confirmed or old.value is None:
+                raise
+        # The two values together can exceed the nodes' limit, which the client does not know.
+        latest = await self._read_latest(until)
+        if latest.value != old.value:
+            return ConditionFailed(
+                "the key has changed", version=latest.version, value=latest.value
+            )
+        return await self._complete(value, self._write(value, latest), until)
 
-    def _write(self, value: bytes | None, version: int) -> Write:
+    def _write(self, value: bytes | None, old: Found) -> Write:
+        condition: dict[str, Any] = {"absent": True}
+        if old.value is not None:
+            condition = {"version": old.version} if old.is_confirmed else {"equals": old.value}
         if value is None:
-            return lambda timeout: self.keys.delete_if(self.key, version=version, timeout=timeout)
+            return lambda timeout: self.keys.delete_if(self.key, **condition, timeout=timeout)
         return lambda timeout: self.keys.put_if(
-            self.key,
-            value,
-            absent=not version,
-            version=version or None,
-            ttl=self.ttl,
-            keep_ttl=self.keep_ttl,
-            timeout=timeout,
+            self.key, value, **condition, ttl=self.ttl, keep_ttl=self.keep_ttl, timeout=timeout
         )
 
     async def _complete(

@@ -8,6 +8,7 @@ import pytest
 
 import kvclient
 from kvclient.testing import Cluster
+from kvproto.formats.reserved import MANIFEST_MARK, MARK
 
 pytestmark = pytest.mark.slow
 
@@ -34,6 +35,28 @@ def test_clients_of_different_nodes_lose_no_change_while_a_node_dies(cluster):
         for results in zip(*(row for rows in counting for row in rows), strict=True):
             assert sorted(results) == [*range(1, 241)]
         assert 3_000 < clients[0].ttl("k") <= 3_600
+
+
+@pytest.mark.parametrize("old", [b"x" * 1_000_000, MARK + b"x", MANIFEST_MARK + b"x"], ids=len)
+def test_large_and_escaped_values_are_changed_by_one_call_of_the_function(trio, old):
+    seen = []
+    with trio.client() as db:
+        db.modify("unusual", lambda _: old)
+        assert db.modify("unusual", lambda value: seen.append(value) or value + b"!") == old + b"!"
+        assert seen == [old] and db.get_latest("unusual").value == old + b"!"
+        with pytest.raises(kvclient.InvalidRequest):
+            db.modify("unusual", lambda _: bytes(2_000_000))
+
+
+@pytest.mark.parametrize("new", [None, b"0", kvclient.DELETE])
+def test_counters_and_typed_keys_are_refused(trio, new):
+    with trio.client() as db:
+        count = db.incr("a counter")
+        db.hash("a hash").put("field", b"1")
+        for key in ("a counter", "a hash"):
+            with pytest.raises(kvclient.InvalidRequest):
+                db.modify(key, lambda old: new or old)
+        assert (db.get_count("a counter"), db.hash("a hash").get("field")) == (count, b"1")
 
 
 def test_clear_empties_one_collection_and_modify_starts_again(trio):

@@ -38,6 +38,8 @@ class Registers:
         operation was applied.
         """
         self.requests = []
+        self.unchosen = {}
+        """By key, a Register that plain gets see instead of the committed one."""
         self.scanned = 0
         """The number of entries and tombstones that listings have read."""
         self.claim_cursors = ClaimCursors()
@@ -56,6 +58,9 @@ class Registers:
 
     def finish(self, operation, timeout, session, *, as_stored=False):
         now_ms = START_MS + round(self.now * 1000)
+        if not operation.is_put:
+            self._get(operation)
+            return
         if not operation.write_id:
             operation.timestamp = (now_ms << 16) + next(self._stamps)
             operation.write_id = operation.timestamp.to_bytes(16)
@@ -79,6 +84,14 @@ class Registers:
             operation.error = Uncertain("no response")
         else:
             operation.error = Unavailable("no quorum")
+
+    def _get(self, operation):
+        self.requests.append(operation)
+        if self.faults and self.faults.popleft():
+            operation.error = Unavailable("no quorum")
+            return
+        state = self.unchosen.get(operation.key) or self.keys.get(operation.key, ABSENT)
+        operation.value, operation.timestamp = state.value, state.version
 
     def call(self, work, timeout, **_):
         try:

@@ -9,6 +9,7 @@ import pytest
 
 import kvclient
 from kvclient._api import modification
+from kvproto.formats.conditional import ConditionalRequest
 from tests.support.fakes.registers import (
     FORGET,
     LOSE_REQUEST,
@@ -110,7 +111,39 @@ def test_an_error_of_the_function_reaches_the_caller(nodes, numbers, error):
 
     with pytest.raises(error, match="sold out"):
         numbers.modify("k", refuse)
-    assert len(nodes.requests) == 1
+    assert len(nodes.requests) == 2
+
+
+@pytest.fixture(params=[b"0", None, b"not JSON"])
+def unchosen(request, nodes, numbers):
+    """Store 5, and let plain gets see a failed proposal that has the same version."""
+    numbers.put_if("k", 5, absent=True)
+    nodes.unchosen[b"k"] = nodes.keys[b"k"]._replace(value=request.param)
+
+
+@pytest.mark.usefixtures("unchosen")
+@pytest.mark.parametrize(
+    ("change", "result"),
+    [
+        (add_one, 6),
+        (lambda old: old, 5),
+        (lambda old: 10 // old, 2),
+        (lambda old: old + 1 if old else kvclient.DELETE, 6),
+    ],
+)
+def test_no_result_or_error_comes_from_a_proposal_that_failed(numbers, change, result):
+    assert numbers.modify("k", change) == numbers.get_latest("k").value == result
+
+
+def test_a_change_takes_one_plain_get_and_one_conditional_write(nodes, numbers):
+    assert [numbers.modify("k", add_one) for _ in range(2)] == [1, 2]
+    assert [isinstance(each, ConditionalRequest) for each in nodes.requests] == [False, True] * 2
+
+
+def test_a_failed_plain_get_does_not_fail_the_call(nodes, numbers):
+    numbers.put_if("k", 5, absent=True)
+    nodes.faults.append(REFUSE)
+    assert numbers.modify("k", add_one) == 6
 
 
 @pytest.mark.parametrize(
