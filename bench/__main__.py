@@ -20,6 +20,7 @@ from typing import Any
 import uvloop
 
 from bench import (
+    blocking,
     bulk,
     cache,
     cas,
@@ -165,6 +166,22 @@ def compare_rates(arguments: argparse.Namespace) -> int:
     baseline = compare.commit_of(arguments.baseline)
     made = rates.document(machine=where, settings=_kept(arguments), baseline=baseline, rows=rows)
     print(report.aligned(rates.table(made)))
+    _keep(arguments.json, made)
+    return 0
+
+
+def blocking_processes(arguments: argparse.Namespace) -> int:
+    """Print the rates of processes with blocking clients, beside etcd and other checkouts."""
+    where = _machine(arguments.dir)
+    runs = blocking.measure(
+        blocking.Plan(*(getattr(arguments, name) for name in blocking.Plan._fields)),
+        baselines=arguments.baseline,
+        with_etcd=not arguments.no_etcd,
+        parent=arguments.dir,
+        report=_print_line,
+    )
+    made = blocking.document(machine=where, settings=_kept(arguments), runs=runs)
+    print(report.aligned(blocking.table(made)))
     _keep(arguments.json, made)
     return 0
 
@@ -550,6 +567,7 @@ _DOES = {
     "run": run,
     "compare": compare_checkouts,
     "rates": compare_rates,
+    "blocking": blocking_processes,
     "failover": fail_over,
     "scale": compare_sizes,
     "start": start,

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
-from bench import bulk, cas, data_types, feed, isolation, profiler, web_calls
+from bench import blocking, bulk, cas, data_types, feed, isolation, profiler, web_calls
 from bench.commit_calls import ROWS
 from bench.compare import FIGURES
 from bench.job_libraries.libraries import LIBRARIES, SETTINGS
@@ -67,6 +67,24 @@ def _add_rates(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--rounds", type=_positive, default=21, metavar="N")
     parser.add_argument("--seconds", type=float, default=0.5, help="duration of each measurement")
+    _add_folder(parser)
+
+
+def _add_blocking(parser: argparse.ArgumentParser) -> None:
+    calls = blocking.CALLS
+    parser.add_argument(
+        "--calls", type=_several(_word(calls)), default=calls, metavar=",".join(calls)
+    )
+    parser.add_argument(
+        "--processes", type=_several(_positive), default=(1, 8, 32), metavar="N,..."
+    )
+    parser.add_argument(
+        "--baseline", type=Path, nargs="+", default=[], metavar="OLD", help="other checkouts"
+    )
+    parser.add_argument("--no-etcd", action="store_true", help="leave etcd out")
+    parser.add_argument("--keys", type=_positive, default=2000, metavar="N")
+    parser.add_argument("--rounds", type=_positive, default=9, metavar="N")
+    parser.add_argument("--seconds", type=float, default=1.0, help="duration of each measurement")
     _add_folder(parser)
 
 
@@ -563,6 +581,7 @@ _COMMANDS: Mapping[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] =
     "run": ("measure throughput and latency of one or more stores", _add_run),
     "compare": ("compare the performance of two checkouts", _add_compare),
     "rates": ("compare the rates of the basic calls with another checkout's", _add_rates),
+    "blocking": ("measure processes with blocking clients, beside etcd", _add_blocking),
     "failover": ("kill a node of each store under load", _add_failover),
     "scale": ("measure reads with more keys, and after a restart", _add_scale),
     "scale-out": ("compare one large cluster with separate small ones", _add_scale_out),

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 from bench import (
+    blocking,
     cas,
     data_types,
     idle,
@@ -345,6 +346,16 @@ def _rates(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     return [*lines, *_markdown_tables([rates.table(document)])], []
 
 
+def _blocking(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    about = (
+        "Each process makes one call at a time. The CPU times are microseconds per call. A store\n"
+        "that is named after a commit is an earlier kvnode. The\n"
+        "[guide](../README.md#blocking-processes) describes the calls.\n"
+    )
+    lines = [_heading("Blocking processes on kvnode and etcd"), about]
+    return [*lines, *_markdown_tables([blocking.table(document)])], []
+
+
 def _shop(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     about = (
         "Each caller repeats a request that renews a session, reads the cart, adds an item and "
@@ -534,6 +545,7 @@ _SECTIONS = {
     "isolation": _isolation,
     "web-calls": _web_calls,
     "rates": _rates,
+    "blocking": _blocking,
     "shop": _shop,
     "feed": _feed,
     "cache": _hit_rates,
