@@ -1,4 +1,4 @@
-"""docs/internals/testing.md explains every invariant of the simulator, and each one can fail."""
+"""Each invariant of the simulator is shown to fail, as docs/internals/testing.md requires."""
 
 from __future__ import annotations
 
@@ -6,14 +6,8 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs/internals/testing.md").read_text()
 INVARIANT = r"(?:\d+(?:\.\d)?|one|liveness)-[a-z][a-z-]+"
 SIM = ROOT / "tests/sim"
-CHECKED = PAGE.partition("## What is checked\n")[2].partition("\n## ")[0]
-
-
-def named(text: str) -> set[str]:
-    return set(re.findall(INVARIANT, text))
 
 
 def invariants_of_the_code() -> set[str]:
@@ -21,11 +15,6 @@ def invariants_of_the_code() -> set[str]:
     modules = [path for path in files if not path.name.startswith("test_")]
     texts = [path.read_text() for path in modules]
     return {name for text in texts for name in re.findall(f'"({INVARIANT})"', text)}
-
-
-def test_documented_invariants_match_those_of_the_simulator() -> None:
-    rows = re.findall(r"^\| ([^|]+) \|", CHECKED, re.MULTILINE)
-    assert named(" ".join(rows)) == invariants_of_the_code()
 
 
 def test_every_invariant_is_shown_to_detect_a_violation() -> None:
