@@ -1,4 +1,4 @@
-"""`python -m tests.model`: runs the model-based test. See docs/internals/model-test.md."""
+"""`python -m tests.model`: runs the model-based test. See docs/internals/testing.md."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Empties a test cluster, and waits for it to recover from faults.
 
 A flush begins a new generation of a keyspace, which takes the same time for any amount and kind of
-data. See docs/decisions/0033-flushes-and-integer-cursors.md.
+data.
 """
 
 from __future__ import annotations

@@ -17,6 +17,9 @@ dropped versions are added to the context, so all later merges agree in any orde
     extension   u8 = 2 | u8 count | write ids, 16 bytes each: `count` plain puts, then explicit
                 puts. Extensions with another tag are preserved.
 
+The increasing part of an id is a timestamp, because a client that is restored from a snapshot would
+reuse sequence numbers, and its new writes would be discarded as delayed attempts.
+
 Invariants:
 - A version is dropped only if another write survives.
 - Dropping is idempotent, and the context keeps covering a dropped version.
@@ -25,7 +28,7 @@ Invariants:
 - A version that a touch replaced (kvnode.core.versions.touch_note) does not count as superseded.
 
 A duplicate is not recognised if it arrives after more clients or explicit puts than the extension
-holds. See docs/internals/write-path.md and docs/decisions/0011-puts-of-one-client-are-in-order.md.
+holds. See docs/internals/write-path.md.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ Invariants:
   This holds even if its expiry is earlier.
 - A touch changes only a value's expiry.
 
-kvnode.core.writes.touch creates these versions. See docs/decisions/0025-touch-renews-a-version.md.
+kvnode.core.writes.touch creates these versions.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ A touch renews every live sibling, because a client that merges siblings would o
 Each renewed version is a copy with a new version id (kvnode.core.versions.touch_note). Replicas
 merge the result as a repair, so a touch supersedes no other write and adds no votes for choosing
 among siblings.
+
+The coordinator reads r replicas first. If it renewed only its own copy, and had missed a touch with
+a short TTL, it would bring the expired value back.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A node sends every message to every linked peer, and keeps no record of who subscribes elsewhere. A
 subscription is therefore in effect on all nodes as soon as it is confirmed.
 
+The price is that more nodes add no capacity for publishers, and that subscribers on different nodes
+can see the messages of two publishers in different orders.
+
 Invariants:
 - The messages of one publisher reach each subscriber in order, and at most once.
 - A publisher waits for a peer that is merely slower than it, so a burst loses nothing. It does not

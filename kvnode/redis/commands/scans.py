@@ -7,7 +7,7 @@ Invariants:
 - A reply of SCAN has all keys of a position or none, so any node can continue without repeating or
   skipping a key.
 - A cursor is the position of a key that the user may read, or a multiple of `_GRID`. It is never
-  the token of another user's key (docs/decisions/0028-parts-and-cursors.md).
+  the token of another user's key, against which a caller could test guessed names.
 """
 
 from __future__ import annotations

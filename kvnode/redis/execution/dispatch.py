@@ -4,6 +4,10 @@ Consecutive commands of a connection form a *wave*, which begins when the previo
 The commands of a wave run concurrently. If two of them use the same key and one writes it, the
 second runs in a later *stage* of the wave. A wave holds the latches of all its keys while it runs.
 
+One command at a time would be too slow, because clients such as node-redis send all of an
+application's requests through one connection. Other clients can see the writes of a wave in any
+order.
+
 Invariants:
 - A connection gets the replies that it would get if its commands ran one after the other.
 - A command that is unknown, malformed or not permitted has no effect.

@@ -7,7 +7,10 @@ loop exists, while it is stalled and after it has ended. A connection carries on
 request body is discarded. Until its caller is authenticated, a connection counts towards the
 node's limits for unauthenticated callers. A malformed request or a disconnect is not logged.
 
-See docs/decisions/0029-uvicorn-serves-http.md. The routes are in kvnode.runtime.admin.http.
+uvicorn's own server is not used, because it does not pass the client's certificate to the
+application, and cannot limit a connection during its handshake. Its protocol class is not a
+documented interface, so pyproject.toml allows one minor release at a time. The routes are in
+kvnode.runtime.admin.http.
 """
 
 from __future__ import annotations

@@ -7,8 +7,7 @@ so the length of a cursor does not depend on it. `CursorCipher` then encrypts th
     cursor   u8 format 2 | 16 random bytes | AES-SIV of (u16 length | position | zero padding)
 
 The key is derived from the cluster key, so every node can decrypt the cursors of every other node,
-also after a restart. The random bytes keep two cursors for one position from being equal. See
-docs/decisions/0028-parts-and-cursors.md.
+also after a restart. The random bytes keep two cursors for one position from being equal.
 """
 
 from __future__ import annotations

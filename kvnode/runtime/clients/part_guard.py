@@ -8,7 +8,11 @@ The card therefore decides who has access, and such a user cannot reassign it: t
 delete a card, change its key or its count, or create one for parts that already exist.
 
 Stores of 0.1.0 have no cards. When such a user reads a manifest that has none, the node writes the
-card before it returns the manifest. See docs/decisions/0028-parts-and-cursors.md.
+card before it returns the manifest.
+
+The guard costs such a user one small quorum read for each request. A card cannot be verified
+against the hash, so a user who knows the keys that a value's parts will have, as from before a
+restore, can create their card first.
 """
 
 from __future__ import annotations

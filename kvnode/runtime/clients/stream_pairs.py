@@ -5,8 +5,6 @@ Invariants:
 - If two streams claim the same role, the later one gets it.
 - If a bulk stream ends with undelivered responses, its partner ends too, so that the client retries
   those requests.
-
-See docs/decisions/0019-large-values.md.
 """
 
 from __future__ import annotations

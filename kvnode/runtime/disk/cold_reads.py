@@ -10,6 +10,9 @@ needs nothing but a few cold records, it therefore first waits a moment for the 
 
 A digest read of a large record is not deferred if its first bytes (the head) are in memory.
 
+The event loop does not rely on the page cache itself. RocksDB has no read that stops short of the
+disk, and the kernel can evict a page at any time, so one hanging read would stop the node.
+
 Invariants:
 - Every operation is submitted exactly once.
 - An operation is deferred at most once, even if its record is evicted from the cache again.

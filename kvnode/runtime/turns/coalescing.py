@@ -4,13 +4,14 @@ A turn costs about as much with one event as with ten. When several nodes share 
 wakes the next for a few events, and all of them wait in the run queue. A node that is starved of
 CPU therefore lets events accumulate between turns, as a network card coalesces interrupts.
 
+The gap does not follow the response time, because slow disks and links delay responses too, and a
+gap then only adds latency.
+
 Invariants:
 - The gap grows only while the node waits for a CPU for more than `STARVED_SHARE` of the time, and
   shrinks otherwise. It therefore never leaves a CPU idle for long.
 - The gap is 0 if there are enough CPUs, or if the operating system does not report waiting time.
 - The gap never exceeds a fifth of `failover_ms`, after which peers suspect the node.
-
-See docs/decisions/0026-more-events-per-turn.md.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ The client's `update` marks its writes, so that conflict resolution never discar
 mark is a prefix of the write id. Replication, hints, touches and backups preserve write ids, so a
 version keeps its mark.
 
-See docs/decisions/0041-updates-are-never-settled.md.
+See docs/internals/conflicts.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The model-based test with fixed seeds. docs/internals/model-test.md describes it."""
+"""The model-based test with fixed seeds. docs/internals/testing.md describes it."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """A key that is written by more actors (node incarnations) than a context can hold.
 
-See decision 0020 in docs/decisions.
+See docs/decisions/0005-version-vector-plus-dots.md.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 Operations come in bursts. The pause after a burst is about as long as folding and reaping take with
 the plan's shortened times, so the next burst meets counters at every stage of their cleanup.
 tests/sim/workloads/cleanup_workloads.py executes the operations.
+
+Liveness is not checked.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 A key keeps one role for the whole plan, and its name shows whether it also gets plain writes
 (tests/sim/world/keys.py). The keys are few, so that callers compete for them.
 tests/sim/workloads/conditional_workloads.py executes the operations.
+
+A forwarded first attempt is never duplicated, because the protocol relies on TCP for that. On keys
+that also get plain writes, reads are checked only for written values, and for being current until
+the first fault.
 """
 
 from __future__ import annotations

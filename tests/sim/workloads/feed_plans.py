@@ -2,6 +2,9 @@
 
 The writes and the faults are those of the other kinds of plan, so that the feed meets every kind of
 record. tests/sim/workloads/feed_workloads.py runs the consumers.
+
+Encrypted cursors and rights are not simulated. The order of events is checked only for plain and
+conditional keys, and counters only at the end.
 """
 
 from __future__ import annotations

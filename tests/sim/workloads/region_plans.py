@@ -2,6 +2,9 @@
 
 The operations and faults are those of the other kinds of plan. This module adds the levels, slow
 links, cuts between regions, sessions that move, and changes of levels and regions.
+
+On a key with `local` calls, the checker accepts stale touches, watched transactions and counters
+under cleanup even within a region.
 """
 
 from __future__ import annotations

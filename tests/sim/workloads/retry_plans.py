@@ -3,6 +3,9 @@
 Most calls prefer that node, and most begin within milliseconds of the fault, so that it meets them
 at every step. The callers then go on changing and reading their keys, until after the fault's end.
 tests/sim/workloads/call_workloads.py makes the calls.
+
+The plans leave out regions, changes of members, HyperLogLogs, `resolve()`, `r=`, `ttl=`, and the
+calls that can stay uncertain.
 """
 
 from __future__ import annotations

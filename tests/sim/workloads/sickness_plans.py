@@ -4,6 +4,9 @@ Every operation that the others could serve with that node dead must succeed, in
 flight when the sickness begins. The plans vary no timeouts or limits, because a failure that
 those cause would happen with a dead node too. The plans with Redis commands also have typed calls
 of the real client, most of which prefer the sick node.
+
+The plans have no change feed, and scans go to healthy nodes. A Redis client does not retry, so its
+commands may fail at the sick node, and elsewhere in the first three seconds.
 """
 
 from __future__ import annotations

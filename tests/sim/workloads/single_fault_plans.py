@@ -6,6 +6,8 @@ fewer excuses in these plans (`WITH_ONE_FAULT` in tests/sim/checks/excuses.py).
 
 Some plans scale two things to their size. They shorten the waits before reaping and cleanup, which
 would outlast the run, or they slow the repairs down, so that a few keys act like a large backlog.
+
+The plans do not check the success of calls, and have no changes of members and no change feed.
 """
 
 from __future__ import annotations

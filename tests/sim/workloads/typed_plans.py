@@ -3,6 +3,8 @@
 As in tests/sim/workloads/cleanup_plans.py, commands come in bursts, and the times are shortened so
 that the next burst meets keys at every stage of their cleanup.
 tests/sim/workloads/typed_workloads.py sends them.
+
+Faults of the clients' sockets, backups, pub/sub and Lua scripts are not simulated.
 """
 
 from __future__ import annotations

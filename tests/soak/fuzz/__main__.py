@@ -3,6 +3,9 @@
 Needs atheris (docs/internals/testing.md). A crash, a broken
 invariant, an input that takes too long and too much memory are all findings: the input is saved,
 and the exit status is 1. Inputs that reach new code are kept, and the next run continues from them.
+
+Findings are kept in build/fuzz/TARGET. To reproduce one, pass the bytes of its file to `check` in
+the target's module, and then add the case to tests/unit/test_fuzz_findings.py.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ newer than the delete. If all members reported this before the record was reaped
 stored.
 
 A report counts only for partitions that already had their current owners when it was requested. See
-docs/decisions/0016-replicas-remember-reaped-tombstones.md.
+docs/internals/anti-entropy.md.
 """
 
 from __future__ import annotations
