@@ -116,9 +116,14 @@ def docstring_blocks(
             yield "\n".join(map(one_line, re.split(r"\n(?=- )", paragraph)))
 
 
+def anchor(heading: str) -> str:
+    """Return the target of a link to a heading of the same page."""
+    return f"#{heading.lower().replace('.', '').replace(' ', '-')}"
+
+
 def link(heading: str, text: str = "") -> str:
-    """Return a link to a heading of the same page."""
-    return f"[`{text or heading}`](#{heading.lower().replace('.', '').replace(' ', '-')})"
+    """Return a link to a heading of the same page, with its text as code."""
+    return f"[`{text or heading}`]({anchor(heading)})"
 
 
 def amount(value: object, unit: str = "") -> str:
@@ -141,26 +146,110 @@ MAIN_CLASSES = (
 )  # fmt: skip
 CONSTRUCTED_BY_USERS = ("Client", "Cluster", "TLS")
 
+COMMON_HEADING = "Common arguments and errors"
 COMMON_ARGUMENTS = {
-    "key": ("The key, as str or bytes.",),
-    "field": ("A field of a hash, as str or bytes.", "The field."),
-    "member": ("A member of a set or a sorted set, as str or bytes.", "The member."),
-    "timeout": (
+    "`key`": ("The key, as str or bytes.", "The key."),
+    "`field`": ("A field of a hash, as str or bytes.", "The field."),
+    "`member`": ("A member of a set or a sorted set, as str or bytes.", "The member."),
+    "`item`": ("An item of a list.", "The item."),
+    "`record_id`": ("The id of a table's record.", "The record's id."),
+    "`other`": ("An iterable of members.",),
+    "`*others`": ("Iterables of members.",),
+    "`r`": (
+        (
+            "Replicas that must answer. Defaults to the keyspace's r. With 1, a typed key can be "
+            "read wherever it can be changed, but the result may miss writes."
+        ),
+        "Replicas that must answer. Defaults to the keyspace's r.",
+        (
+            "How many replicas must respond. With 1, the key can be read wherever it can be "
+            "changed, but the result may miss writes. Defaults to the keyspace's r."
+        ),
+    ),
+    "`w`": ("Acknowledgements to wait for. Defaults to the keyspace's w.",),
+    "`consistency`": (
+        "`local`, `global` or `each`. Defaults to the client's or keyspace's level.",
+    ),
+    "`ttl`": (
+        (
+            "Seconds or a timedelta until the key expires, `math.inf` for no expiry, or an "
+            "`ExpiresAt`. For a value, it defaults to the keyspace's TTL, if any. For a typed key, "
+            "it is a new TTL for the whole key, which is stored together with the change. Without "
+            "it, a typed key keeps its expiry."
+        ),
+        (
+            "Seconds or a timedelta until the value expires, `math.inf` for no expiry, or an "
+            "`ExpiresAt`. Defaults to the keyspace's TTL, if any."
+        ),
+        "The value's TTL, as for `put`.",
+        "The TTL of a computed value, as for `put`.",
+        "The record's TTL, as for a keyspace's `put`.",
+        "A new TTL for the whole key, as for `expire`. It is stored with the change.",
+    ),
+    "`ttl` (stored first)": (
+        "As `ttl` of a typed key, but it is stored before the change.",
+        "A new TTL for the whole key, as for `expire`. It is stored before the change.",
+    ),
+    "`keep_ttl`": (
+        (
+            "Keep the key's expiry time, or its lack of one. `ttl` then applies only if the key is "
+            "absent, or if it is a typed key that has no expiry."
+        ),
+        (
+            "Keep the key's current expiry time, or its lack of one; `ttl` then applies only if "
+            "the key is absent."
+        ),
+        "Keep the key's expiry time; `ttl` then applies only if the key has none.",
+        "Keep the record's current expiry; `ttl` then applies only if it is absent.",
+        "Apply `ttl` only if the key is absent.",
+        "Apply `ttl` only if the record is absent.",
+    ),
+    "`timeout`": (
         "Seconds for the whole call, including retries. Defaults to the client's timeout.",
         "Seconds for the whole call, including retries.",
+        "Seconds for the whole call.",
     ),
-    "r": ("Replicas that must answer. Defaults to the keyspace's r.",),
-    "w": ("Acknowledgements to wait for. Defaults to the keyspace's w.",),
-    "consistency": ("`local`, `global` or `each`. Defaults to the client's or keyspace's level.",),
-    "prefix": (
+    "`timeout` (per page)": (
+        "Seconds for each page. Defaults to the client's timeout.",
+        "Seconds for each page.",
+    ),
+    "`timeout` (per request)": (
+        (
+            "Seconds for each request, such as one group of a typed key's members. Defaults to the "
+            "client's timeout."
+        ),
+        "Seconds for each request. Defaults to the client's timeout.",
+        "Seconds for each group, including retries.",
+        "Seconds for each of the two requests.",
+    ),
+    "`timeout` (batch)": (
+        (
+            "Seconds for the whole batch. By default each key has the client's timeout, counted "
+            "from when it is started."
+        ),
+        "Seconds for the whole batch. By default each key has the client's timeout.",
+        "Seconds for the whole batch. By default each record has the client's timeout.",
+    ),
+    "`timeout` (beyond `wait`)": ("Seconds that the call may take in addition to `wait`.",),
+    "`prefix`": (
         "Include only the keys that begin with this.",
         "List only the keys that begin with this.",
     ),
-    "start": ("The first key, inclusive. None means no bound.",),
-    "end": ("The end key, exclusive. None means no bound, and an empty key matches nothing.",),
-    "cursor": ("The `cursor` of an earlier listing of the same keys, to continue it.",),
+    "`start`": ("The first key, inclusive. None means no bound.",),
+    "`end`": ("The end key, exclusive. None means no bound, and an empty key matches nothing.",),
+    "`reverse`": ("List the last key first. `start` is still the lower bound.",),
+    "`limit`": (
+        "The maximum number of rows. None means all.",
+        "The greatest number of rows. None means all.",
+    ),
+    "`cursor`": ("The `cursor` of an earlier listing of the same keys, to continue it.",),
+    "`low`": ("The lowest score, inclusive.",),
+    "`high`": ("The highest score, inclusive.",),
 }
-"""For each argument, its description on the page, and other docstring texts that this replaces."""
+"""For each argument, its description on the page, and other docstring texts that this replaces.
+
+A label with a remark in parentheses is a second meaning, which a method names by that label.
+"""
 COMMON_ERRORS = {
     "`KVError`": (
         (
@@ -168,14 +257,32 @@ COMMON_ERRORS = {
             "it during iteration, if a page could not be read."
         ),
         "The read failed.",
+        "A read failed.",
+        "A page could not be read.",
         "Any other failure. Nothing was written.",
         "Any other failure. Nothing was changed.",
         "Any other failure. Nothing was deleted.",
+        "Any other failure. The counter is unchanged.",
         "During iteration, if a page could not be read.",
     ),
     "`Uncertain`": (
         "The write may or may not have been applied.",
         "The change may or may not have been made.",
+        "The key may or may not have been deleted.",
+    ),
+    "`Uncertain` (resolve it)": (
+        (
+            "The call may have been applied. Do not repeat it, but call the error's `resolve`, "
+            "which completes it, applies it once, and returns its result."
+        ),
+        "The write may have been applied. The error's `resolve` completes it.",
+        "The delete may have been applied. The error's `resolve` completes it.",
+        "The call may have been applied. `resolve` completes it, and applies it once.",
+        "The call may have been applied. `resolve` completes it, and counts it once.",
+        "A member may have been removed. `resolve` returns it.",
+        "The record may have been written. The error's `resolve` completes the call.",
+        "The record may have been deleted. The error's `resolve` completes the call.",
+        "The TTL may have been set. The error's `resolve` completes the call.",
     ),
     "`Uncertain` (not idempotent)": (
         "The call may have been applied, so repeating it may apply it twice.",
@@ -188,10 +295,30 @@ COMMON_ERRORS = {
         "The key is empty or too long.",
         "The name is empty or too long.",
     ),
+    "`DecodeError` (scan)": (
+        "During iteration, if a key or value cannot be decoded. The listing can be continued.",
+        "During iteration, if a key or value cannot be decoded.",
+        "During iteration, if a key is not UTF-8. The listing can be continued.",
+    ),
+    "`MultipleValues` (scan)": (
+        "During iteration, if a key has siblings. The listing can be continued with the next key.",
+        (
+            "During iteration, if a key has siblings. After either of these errors the listing can "
+            "be continued with the next key."
+        ),
+    ),
+    "`WrongType` (scan)": (
+        (
+            "During iteration, at a typed key such as a hash, which has no single value. The "
+            "listing can be continued with the next key."
+        ),
+        "During iteration, at a typed key such as a hash, which has no single value.",
+    ),
     "`PermissionDenied`": ("The user lacks the `admin` right.",),
     "`Unavailable`": ("A majority of the nodes could not be reached. Nothing was changed.",),
+    "`KitError` (no links)": ("The cluster was created with `links=False`.",),
 }
-"""The same for errors, by the label with which a method names them."""
+"""The same for errors, which a method always names by their labels."""
 SHARED_ENTRIES_MIN = 3
 """A method or a command refers to an earlier one if they share this many entries."""
 
@@ -281,9 +408,8 @@ def without_attributes(cls: type) -> str:
 def common_label(heading: str, entry: Entry) -> str | None:
     """Return the label of an argument or an error if it has its common meaning."""
     name, text = entry
-    if heading == "Args":
-        return name if text in COMMON_ARGUMENTS.get(name, ()) else None
-    labels = (label for label, texts in COMMON_ERRORS.items() if text in texts)
+    common = COMMON_ARGUMENTS if heading == "Args" else COMMON_ERRORS
+    labels = (label for label, texts in common.items() if text in texts)
     return next((label for label in labels if label.startswith(f"`{name}`")), None)
 
 
@@ -317,9 +443,8 @@ def method_blocks(member: object, namesakes: Mapping[str, Sequence[Entry]]) -> B
         shown = entry_items(heading, [e for e in entries if not labels[e] and e not in shared])
         if source and shared:
             shown.append(f"{', '.join(f'`{name}`' for name, _ in shared)}: As for {link(source)}.")
-        if heading == "Raises" and any(labels.values()):
-            shown.append(", ".join(filter(None, labels.values())))
-        return shown
+        named = [each for each in labels.values() if each and (heading == "Raises" or "(" in each)]
+        return [*shown, ", ".join(named)] if named else shown
 
     return docstring_blocks(member.__doc__, items)
 
@@ -351,6 +476,8 @@ def class_blocks(cls: type, home_of: Mapping[object, type]) -> Blocks:
     members = public_members(cls)
     homes = {name: home_of.get(member, cls) for name, member in members.items()}
     yield from inherited(cls, homes)
+    if cls.__name__ in (*MAIN_CLASSES, "Cluster"):
+        yield f"See also the [{COMMON_HEADING.lower()}]({anchor(COMMON_HEADING)})."
     for name, member in members.items():
         if homes[name] is not cls:
             continue
@@ -360,25 +487,25 @@ def class_blocks(cls: type, home_of: Mapping[object, type]) -> Blocks:
             yield f"Property of type `{member.fget.__annotations__['return']}`."
         else:
             yield signature(name, member)
-        if member not in home_of:
-            yield from docstring_blocks(member.__doc__)
-            continue
         earlier = takewhile(lambda each: each[1] is not cls, home_of.items())
         namesakes = {
             f"{home.__name__}.{name}": specific_entries(other)
             for other, home in earlier
-            if getattr(other, "__name__", None) == name
+            if member in home_of and getattr(other, "__name__", None) == name
         }
         yield from method_blocks(member, namesakes)
 
 
 def common_blocks() -> Blocks:
     """Describe the arguments and errors that many methods share."""
-    yield "## Common arguments and errors"
-    yield "An argument that a method does not describe has the meaning in this table."
-    rows = [(f"`{name}`", texts[0]) for name, texts in COMMON_ARGUMENTS.items()]
+    yield f"## {COMMON_HEADING}"
+    yield "An argument that a method omits, or only names, has the meaning in this table."
+    rows = [(label, texts[0]) for label, texts in COMMON_ARGUMENTS.items()]
     yield table(("argument", "meaning"), rows)
-    yield "An error that a method names without a description has the meaning in this table."
+    yield (
+        "An error that a method names without a description has the meaning in this table. "
+        "[Failures](../use/data-types.md#failures) has the details for typed keys."
+    )
     yield table(("error", "meaning"), [(name, texts[0]) for name, texts in COMMON_ERRORS.items()])
 
 
@@ -435,6 +562,7 @@ def errors_page() -> Blocks:
     yield "# Errors"
     yield (
         "These are the exceptions of `kvclient`. All of them derive from [`KVError`](#kverror). "
+        "[Failures](../use/data-types.md#failures) says when the calls on typed keys raise them, "
         "[Other languages](../use/other-languages.md) lists the gRPC status codes, and "
         "[Troubleshooting](../operate/troubleshooting.md) explains common messages."
     )

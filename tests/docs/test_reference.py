@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import re
+from collections import Counter
 
 import pytest
 
@@ -48,9 +49,14 @@ def test_a_method_describes_only_what_differs_from_the_common_meaning():
         "Common arguments and errors"
     ]
     assert "`timeout`:" not in page["RemoteHash.put"]
-    assert "`timeout`: Seconds for each page." in page["Keyspace.keys"]
+    assert "**Args:** `timeout` (per page)" in page["Keyspace.keys"]
     assert "**Raises:** `Uncertain`, `KVError`" in page["RemoteHash.put"]
     assert "`Uncertain`: The decrement may have been applied." in page["Keyspace.decr"]
+
+
+def test_no_description_of_an_argument_or_an_error_is_repeated_for_many_methods():
+    entries = re.findall(r"^- `[*\w]+`: (?!As for ).{50,}", "\n".join(generate.python_page()), re.M)
+    assert [entry for entry, count in Counter(entries).items() if count > 3] == []
 
 
 def test_every_reference_to_another_method_leads_to_the_description():
