@@ -85,7 +85,7 @@ class Bounds:
         quiet_ms: An idle connection is probed after this long without incoming data, and is
             reopened if the probe gets no response.
         tick_ms: The interval between checks for slow and unresponsive nodes while operations are
-            outstanding.
+            outstanding. While all nodes respond slowly, it grows up to a third of `silence_ms`.
         reconnect_first_ms: The initial backoff between attempts to reconnect.
         reconnect_most_ms: The maximum backoff between attempts to reconnect.
         nobody_ms: While no node is usable, each operation checks for one at this interval. Higher

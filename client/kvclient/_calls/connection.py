@@ -238,12 +238,11 @@ class Connection(ConnectionBase):
         operation.session = session
         operation.waiter = waiter = Waiter()
         operation.deadline = thread.loop.time() + timeout_s
-        begin, abandon = cluster.submit, cluster.engine.abandon
         thread.run_and_wait(
             waiter,
             timeout_s,
-            begin=partial(begin, operation),
-            abandon=partial(abandon, operation),
+            begin=partial(_begin, thread, cluster, operation),
+            abandon=partial(cluster.engine.abandon, operation),
             may_write=operation.kind.is_write,
         )
 
@@ -303,6 +302,14 @@ class Connection(ConnectionBase):
             with suppress(RuntimeError):
                 thread.post(batch.cancel)
             raise
+
+
+def _begin(thread: LoopThread, cluster: ClusterConnection, operation: Operation) -> None:
+    """Start an operation, and send it at once unless those of other threads can join its frame."""
+    if thread.has_submissions:
+        cluster.submit(operation)
+    else:
+        cluster.writes.run_after(cluster.submit, operation)
 
 
 def _close(thread: LoopThread, cluster: ClusterConnection) -> None:

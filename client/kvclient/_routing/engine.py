@@ -109,6 +109,7 @@ class Engine:
         self._alarm_at = math.inf
         self._sweep_at = math.inf
         self._poll_at = math.inf
+        self._tick_s = bounds.tick_ms / 1000
         self._shed_at = 0.0
         self._is_stuck = False
         """Whether, at the last poll, any node's send queue had been waiting for too long."""
@@ -394,7 +395,7 @@ class Engine:
         if deadline < self._sweep_at:
             self._sweep_at = deadline
         if self._poll_at == math.inf:
-            self._poll_at = now + self._bounds.tick_ms / 1000
+            self._poll_at = now + self._tick_s
         if self._sweep_at < self._alarm_at or self._poll_at < self._alarm_at:
             self._set_alarm()
 
@@ -416,7 +417,11 @@ class Engine:
 
     def _poll(self, now: float, late_s: float) -> None:
         """Check for slow and unresponsive nodes."""
-        self._poll_at = now + self._bounds.tick_ms / 1000 if self.pending else math.inf
+        oldest = next(iter(self.pending.values()), None)
+        self._tick_s = self.detector.poll_interval_s(
+            self.connections, now - oldest.began if oldest else 0.0
+        )
+        self._poll_at = now + self._tick_s if self.pending else math.inf
         for connection in self.detector.timed_out(self.connections, now, late_s):
             self._suspect(connection)
             self._attempts.on_silent(connection, now)

@@ -27,7 +27,7 @@ import math
 from collections.abc import Sequence
 from typing import TypeVar
 
-from kvclient._routing.operation import MAX_TIMEOUT_FACTOR, ConnectionState, Link
+from kvclient._routing.operation import MAX_TIMEOUT_FACTOR, ConnectionState, Link, NodeConnection
 from kvclient.bounds import Bounds
 
 GAP_FACTOR = 2.0
@@ -43,6 +43,11 @@ OVERLOAD_FACTOR = 15.0
 every operation twice would then only slow the nodes down further.
 """
 _OVERLOAD_MEMORY_S = 5.0
+_POLL_LATENCIES = 4.0
+_POLL_SHARE = 1 / 3
+"""The next poll comes when an operation has taken this multiple of the fastest node's latency, or
+after this share of the time until a node could be suspected.
+"""
 
 LinkT = TypeVar("LinkT", bound=Link)
 
@@ -52,6 +57,7 @@ class FailureDetector:
 
     def __init__(self, bounds: Bounds) -> None:
         self._silence_s = bounds.silence_ms / 1000
+        self._tick_s = bounds.tick_ms / 1000
         self._shortest_s = self._silence_s / GAP_FACTOR
         self._gap_s = 0.0
         self._gap_at = 0.0
@@ -77,6 +83,17 @@ class FailureDetector:
     def timeout_s(self, connection: Link, now: float) -> float:
         """Return after how much silence a node is suspected, unless all nodes are struggling."""
         return connection.bounds.silence_ms / 1000 * self._gap_factor(now)
+
+    def poll_interval_s(self, connections: Sequence[NodeConnection], waited_s: float) -> float:
+        """Return the time until the next check for slow and unresponsive nodes.
+
+        On a busy machine, a check every `tick_ms` would cost as much as the calls themselves, and
+        would find nothing, because a response is late only after several times the usual latency.
+        Checks are frequent again once the oldest operation, which has `waited_s`, is that late.
+        """
+        latency_ms = min([each.answer_ms for each in connections if each.answer_ms], default=0.0)
+        until_late_s = _POLL_LATENCIES * latency_ms / 1000 - waited_s
+        return max(self._tick_s, min(until_late_s, _POLL_SHARE * (self._silence_s - waited_s)))
 
     def timed_out(self, connections: Sequence[LinkT], now: float, late_s: float) -> list[LinkT]:
         """Return the nodes that have timed out since the last poll. `late_s` is how many seconds

@@ -33,6 +33,7 @@ from kvclient._transport.call_streams import CallStreams
 from kvclient._transport.command_attempts import CommandAttempts
 from kvclient._transport.conflict_merge import merged_conflicts
 from kvclient._transport.discovery import POLL_S, Discovery
+from kvclient._transport.due_writes import DueWrites
 from kvclient._transport.loop_thread import CLOSED
 from kvclient._transport.node_stream import NodeStream
 from kvclient._transport.region_monitor import RegionMonitor
@@ -86,6 +87,7 @@ class ClusterConnection:
         self.bounds = bounds
         self._loop = asyncio.get_running_loop()
         self._streams: dict[int, NodeStream] = {}
+        self.writes = DueWrites()
         self.tls = tls
         self.unary = UnaryCaller(tls)
         self.versions = self.unary.versions

@@ -176,6 +176,11 @@ class LoopThread:
         if self._has_ended:
             self._refuse_if_left(action)
 
+    @property
+    def has_submissions(self) -> bool:
+        """Whether posted actions are waiting to run."""
+        return bool(self._submitted)
+
     def _refuse_if_left(self, action: Callable[[], object]) -> None:
         """Raise if the loop has ended without taking an action.
 

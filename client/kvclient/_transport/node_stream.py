@@ -14,7 +14,6 @@ import asyncio
 import logging
 import os
 from contextlib import suppress
-from contextvars import Context
 from functools import partial
 from typing import Protocol
 
@@ -27,6 +26,7 @@ from kvclient._transport import codec
 from kvclient._transport.auth_check import Rejection
 from kvclient._transport.bulk_stream import BulkStream
 from kvclient._transport.discovery import Discovery
+from kvclient._transport.due_writes import DueWrites
 from kvclient._transport.progress import TransferProgress
 from kvclient._transport.version_gate import VersionGate
 from kvclient.bounds import Bounds
@@ -54,6 +54,7 @@ class Owner(Protocol):
     rejection: Rejection
     discovery: Discovery
     versions: VersionGate
+    writes: DueWrites
 
     @property
     def cluster_id(self) -> bytes:
@@ -104,8 +105,6 @@ class NodeStream:
         self._closing = asyncio.Event()
         self.is_settled = asyncio.Event()
         """Set once the first connection attempt has succeeded or failed."""
-        self._is_write_due = False
-        self._write_context = Context()
         self._write_timer: asyncio.TimerHandle | None = None
         self._keepalive: asyncio.TimerHandle | None = None
         self.connection = NodeConnection(
@@ -263,7 +262,6 @@ class NodeStream:
 
     def _write(self) -> None:
         """Send the frames that are due, and arrange to be called again if operations remain."""
-        self._is_write_due = False
         if self._write_timer is not None:
             self._write_timer.cancel()
             self._write_timer = None
@@ -304,10 +302,8 @@ class NodeStream:
         )
 
     def _on_wake(self) -> None:
-        # Write on the loop's next pass, so that operations which start together share a frame.
-        if not self._is_write_due and self._stream is not None:
-            self._is_write_due = True
-            self._loop.call_soon(self._write, context=self._write_context)
+        if self._stream is not None:
+            self._owner.writes.add(self._write)
 
     def _on_frame(self, data: bytes, *, is_bulk: bool = False) -> None:
         """Decode a frame from the node, and pass its contents to the engine."""

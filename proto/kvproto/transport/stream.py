@@ -31,6 +31,7 @@ from kvproto.transport import frames
 from kvproto.transport.connection_race import connect_first
 from kvproto.transport.http2 import Connection
 from kvproto.transport.messages import MESSAGE_BYTES_MAX
+from kvproto.transport.receive_buffer import BufferedReceiver
 from kvproto.transport.resolver import LOOKUP_S, LookupTimedOut, resolve
 from kvproto.transport.status import Code, Status, StreamEnded, Unanswered
 from kvproto.transport.tls import TLS
@@ -46,7 +47,7 @@ _SO_NWRITE = 0x1024
 """The socket option with which macOS reports its send queue. Its TIOCOUTQ is only for terminals."""
 
 
-class Stream(asyncio.Protocol):
+class Stream(BufferedReceiver):
     """Reads and writes the messages of one gRPC stream."""
 
     def __init__(self, *, quiet_s: float, is_single: bool = True) -> None:

@@ -20,6 +20,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Final, cast
 
+from kvproto.transport.receive_buffer import BufferedReceiver
 from kvproto.transport.status import Code, StreamEnded
 
 HANDSHAKE: Final = 0x16
@@ -54,7 +55,7 @@ class HandshakeFailed(StreamEnded):
     """The TLS handshake failed."""
 
 
-class TlsTransport(asyncio.Transport, asyncio.Protocol):
+class TlsTransport(asyncio.Transport, BufferedReceiver):
     """One end of a TLS connection.
 
     Args:

@@ -145,6 +145,24 @@ def test_node_that_stays_late_is_avoided_for_a_while(hedge_share, coordinator) -
     assert bench.holder(bench.put(b"later")) is first
 
 
+@pytest.mark.parametrize("usual_s", [0.005, 0.04])
+def test_usual_calls_are_rarely_polled_and_a_silent_node_is_still_found_in_time(usual_s) -> None:
+    bench, polls = Bench(n=3), []
+    first, poll = bench.connections[0], bench.engine.detector.timed_out
+    bench.engine.detector.timed_out = lambda *given: polls.append(bench.now) or poll(*given)
+    for number in range(100):
+        if number == 50:
+            polls.clear()
+        operation = bench.put()
+        first.take(0.0)
+        bench.advance(usual_s)
+        bench.engine.on_frame(first, bench.now)
+        bench.acknowledge(first, operation)
+    assert len(polls) <= (20 if usual_s < 0.01 else 40)
+    bench.put()
+    silent(bench)
+
+
 @pytest.mark.parametrize(("took_s", "is_retried"), [(0.1, True), (2.0, False)])
 def test_refused_put_is_retried_only_if_a_response_would_arrive_in_time(took_s, is_retried) -> None:
     bench = Bench(n=3)

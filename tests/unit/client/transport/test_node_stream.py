@@ -11,6 +11,7 @@ import pytest
 
 from kvclient._routing import kinds
 from kvclient._routing.operation import Operation
+from kvclient._transport.due_writes import DueWrites
 from kvclient._transport.node_stream import PIPELINE, NodeStream
 from kvclient.bounds import BOUNDS
 from kvclient.results import Metrics
@@ -31,7 +32,7 @@ def test_operations_stay_queued_under_backpressure_and_leave_together_after_it(f
         engine = SimpleNamespace(
             router=SimpleNamespace(epoch=1, keyspace_epoch=lambda _: 0), metrics=Metrics()
         )
-        owner: Any = SimpleNamespace(engine=engine)
+        owner: Any = SimpleNamespace(engine=engine, writes=DueWrites())
         node = NodeStream(owner, "n1", number=1, address="n1:1", bounds=BOUNDS)
         end = ClientEnd(PIPELINE, "n1:1", quiet_s=3_600, is_single=True)
         end.connection_made(Mock())

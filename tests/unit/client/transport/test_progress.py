@@ -10,6 +10,7 @@ import pytest
 
 from kvclient._routing import kinds
 from kvclient._routing.operation import Operation
+from kvclient._transport.due_writes import DueWrites
 from kvclient._transport.node_stream import NodeStream
 from kvclient._transport.progress import TransferProgress
 from kvclient.bounds import BOUNDS
@@ -78,7 +79,7 @@ def test_received_bytes_count_as_activity() -> None:
 
 def test_main_stream_is_pinged_while_only_the_bulk_stream_is_active() -> None:
     async def test() -> None:
-        owner: Any = SimpleNamespace(engine=None)
+        owner: Any = SimpleNamespace(engine=None, writes=DueWrites())
         stream = NodeStream(owner, "n1", number=1, address="n1:1", bounds=BOUNDS)
         connection, first, beside = stream.connection, FakeConnection(), FakeConnection()
         assert connection.listen(1.0) == (0.0, 0.0)
@@ -110,7 +111,7 @@ def test_probe_accepts_the_reply_to_an_earlier_ping(comes: bool) -> None:
             await asyncio.Event().wait()
 
     async def test() -> None:
-        owner: Any = SimpleNamespace(engine=None)
+        owner: Any = SimpleNamespace(engine=None, writes=DueWrites())
         stream = NodeStream(owner, "n1", number=1, address="n1:1", bounds=BOUNDS)
         stream._stream = Slow()  # type: ignore[assignment]
         assert await stream._answers(0.01) is comes
