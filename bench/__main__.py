@@ -28,6 +28,7 @@ from bench import (
     compare,
     data_types,
     driver,
+    every_call,
     failover,
     feed,
     headlines,
@@ -522,6 +523,22 @@ def typed_keys(arguments: argparse.Namespace) -> int:
     return 0
 
 
+def rank_calls(arguments: argparse.Namespace) -> int:
+    """Print the time of each data call through each interface, with the highest cost first."""
+    where = _machine(arguments.dir)
+    rows = every_call.measure(
+        members=arguments.members,
+        only=arguments.only,
+        rounds=arguments.rounds,
+        parent=arguments.dir,
+        report=_print_line,
+    )
+    print(report.aligned(report.tabulated(rows)))
+    head = {"format": report.FORMAT, "kind": "every-call", "machine": where}
+    _keep(arguments.json, head | {"settings": _kept(arguments), "rows": rows})
+    return 0
+
+
 def mass_removals(arguments: argparse.Namespace) -> int:
     """Print the time of each way to remove many members, and of the next calls on the key."""
     where, names = _machine(arguments.dir), [x for x in removals.WAYS if arguments.only in x]
@@ -567,6 +584,7 @@ _DOES = {
     "run": run,
     "compare": compare_checkouts,
     "rates": compare_rates,
+    "every-call": rank_calls,
     "blocking": blocking_processes,
     "failover": fail_over,
     "scale": compare_sizes,

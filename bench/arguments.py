@@ -372,6 +372,13 @@ def _add_tables(parser: argparse.ArgumentParser) -> None:
     _add_folder(parser)
 
 
+def _add_every_call(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--members", type=_several(_positive), default=(13, 3100), metavar="N,...")
+    parser.add_argument("--only", default="", metavar="REGEX", help="the calls that match this")
+    parser.add_argument("--rounds", type=_positive, default=3, metavar="N")
+    _add_folder(parser)
+
+
 def _add_removals(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--members", type=_positive, default=100_000, metavar="N", help="members of each key"
@@ -608,6 +615,7 @@ _COMMANDS: Mapping[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] =
     "job-recovery": ("time Celery and rq after a freeze, and Celery's stop", _add_job_recovery),
     "types": ("measure large sorted sets, typed writes and HyperLogLogs", _add_types),
     "removals": ("measure removals of many members, and the next calls", _add_removals),
+    "every-call": ("rank all data calls by their cost in plain calls", _add_every_call),
     "tables": ("measure a table's writes and pages against plain calls", _add_tables),
     "page": ("generate a Markdown page with plots from result files", _add_page),
     "top": ("list the most expensive functions in raw profiles", _add_top),

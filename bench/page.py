@@ -510,6 +510,16 @@ def _removals(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     return [*lines, *_markdown_tables([removals.table(document)])], []
 
 
+def _costliest_calls(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    rows = document["rows"]
+    about = (
+        f"These are the costliest of {len(rows):,} combinations of a call and a size. The\n"
+        "[guide](../README.md#every-call) explains the cost, which is a multiple of a plain call.\n"
+    )
+    lines = [_heading("The costliest calls"), about]
+    return [*lines, *_markdown_tables([report.tabulated(rows[:15])])], []
+
+
 def _table_calls(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     about = (
         f"One blocking client uses a table of over {document['settings']['records']:,} posts on\n"
@@ -545,6 +555,7 @@ _SECTIONS = {
     "isolation": _isolation,
     "web-calls": _web_calls,
     "rates": _rates,
+    "every-call": _costliest_calls,
     "blocking": _blocking,
     "shop": _shop,
     "feed": _feed,

@@ -6,8 +6,8 @@
 #     make.sh STEP...    measure only these steps, and keep the other results on the page
 #     make.sh --smoke    try the steps briefly, and write the page to a temporary directory
 #
-# If BASELINE names another checkout, the steps rates and web-calls compare with it. Use the last
-# release: git worktree add OLD 9dce71d9 && (cd OLD && python3 dev.py setup)
+# If BASELINE names another checkout, the steps blocking, rates and web-calls compare with it. Use
+# the last release: git worktree add OLD 9dce71d9 && (cd OLD && python3 dev.py setup)
 #
 # It needs the development environment and `pip install -e '.[peers,page]'`.
 # Some steps also need root, etcd, Redis, Go, Node.js with npm, strace, or Java with Maven.
@@ -54,7 +54,7 @@ uses() {
     return 1
 }
 tools=() checks=('import matplotlib')
-uses synced large own cas failover sick feed && tools+=(etcd) checks+=('import aetcd')
+uses blocking synced large own cas failover sick feed && tools+=(etcd) checks+=('import aetcd')
 uses synced resp redis-clients shop cache && tools+=(redis-server redis-cli)
 uses synced isolation resp redis-clients shop cache && checks+=('import redis')
 uses isolation resp && tools+=(redis-benchmark redis-cli)
@@ -93,6 +93,7 @@ step() {
 load=(--workload put,get --value-bytes 100 --seconds 0.8 --warm 0.2)
 short=(--seconds 0.1 --warm 0.05 --keys 1000 --rounds 1)
 
+step blocking blocking --baseline "${BASELINE:-.}" -- --processes 1,2 --keys 20 --seconds 0.05 --rounds 1
 step synced run "${load[@]}" --systems kvnode,etcd,redis,chain --in-flight 1,128 --rounds 7 -- "${short[@]}"
 step large run "${load[@]}" --systems kvnode,etcd --value-bytes 10000,100000,500000 --in-flight 16 --seconds 1.5 --warm 0.3 --rounds 5 -- "${short[@]}" --keys 20
 step cassandra run "${load[@]}" --systems kvnode,cassandra --in-flight 1,128 --seconds 1.5 --warm 0.5 --rounds 5 -- "${short[@]}" --warm 0
@@ -122,6 +123,7 @@ step feed feed --systems kvnode,etcd -- --keys 1000 --seconds 0.1 --rounds 1
 step cache cache --keys 6000 --resident 300 --requests 6000 -- --keys 600 --requests 600 --seconds 1
 step removals removals -- --members 100 --only "DEL hash"
 step tables tables -- --records 100 --rounds 1
+step every-call every-call -- --members 13 --only ZADD --rounds 1
 step start start --rounds 3 -- --rounds 1
 step idle idle --idle 15 -- --sizes 3 --idle 0.1 --losses 1
 
