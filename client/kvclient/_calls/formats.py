@@ -30,6 +30,7 @@ from kvclient._calls.update_loop import (
 from kvclient._calls.validation import (
     Items,
     Key,
+    checked_pair,
     key_bytes,
     require_callable,
     require_several,
@@ -113,7 +114,8 @@ class Format(Generic[T]):
         """Encode the values for `put_many`: lazily for an iterator, and otherwise all at once."""
         require_several(items, "items must be a mapping or pairs")
         given: Iterable[Any] = items.items() if isinstance(items, Mapping) else items
-        encoded: Iterator[Any] = ((key, self.encode(value), *ttl) for key, value, *ttl in given)
+        pairs = map(checked_pair, given)
+        encoded: Iterator[Any] = ((key, self.encode(value), *ttl) for key, value, *ttl in pairs)
         return encoded if isinstance(given, Iterator) else list(encoded)
 
     def encode_change(

@@ -57,6 +57,10 @@ class Codec(Generic[K, V]):
                 return self.name(argument_bytes(name))
         return name
 
+    def stored(self, value: V) -> bytes:
+        """Encode a value that is to be written. Raises TypeError or InvalidRequest."""
+        return value_bytes(self.values.encode(value))
+
     def value(self, key: bytes, stored: bytes) -> V:
         """Decode a value. A DecodeError carries it, because a pop has already removed it."""
         try:

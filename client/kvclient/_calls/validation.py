@@ -11,7 +11,7 @@ are copied. A `collection` argument names the key's collection, and is empty if 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Set
 from itertools import repeat
 from typing import Any, TypeAlias, cast
 
@@ -42,6 +42,10 @@ Items: TypeAlias = (
 Mapping's key type as invariant.
 """
 
+VALUE_LIMIT = "value must be at most `value_bytes` bytes (a node setting, 1,048,576 by default)"
+"""The error for a value that cannot even be sent. The nodes' limit is the one that users meet."""
+
+_NO_PAIRS = (str, bytes, bytearray, memoryview, Mapping, Set)
 _LEAST_KEY = b"\0"
 """No key sorts before this one. It is sent for an empty upper bound, because on the wire an empty
 `end` cannot be distinguished from a missing one, and means no bound."""
@@ -125,7 +129,7 @@ def puts(
 
 def _item(item: Iterable[Any], default: Lifetime) -> tuple[Key, Value, Lifetime]:
     """Return the key, value and checked TTL of one item of a batch."""
-    key, value, *rest = item
+    key, value, *rest = item if type(item) is tuple else checked_pair(item)
     if not rest:
         return key, value, default
     if len(rest) > 1:
@@ -243,6 +247,15 @@ def require_several(given: object, message: str) -> None:
         raise TypeError(f"{message}, got {type(given).__name__}")
 
 
+def checked_pair(item: Any) -> Any:
+    """Return an item of a batch. Raise TypeError if unpacking it would not give a key and then a
+    value, as with the string "de", or a dict or a set with two members.
+    """
+    if type(item) is not tuple and isinstance(item, _NO_PAIRS):
+        raise TypeError(f"an item must be a pair such as (key, value), got {type(item).__name__}")
+    return item
+
+
 def require_callable(name: str, given: object) -> None:
     """Raise TypeError unless an argument is a function."""
     if not callable(given):
@@ -297,7 +310,7 @@ def _require_value(value: Value) -> None:
         raise wrong_value(value)
     size = value.nbytes if isinstance(value, memoryview) else len(value)
     if size > VALUE_BYTES:
-        raise InvalidRequest(f"value must be at most {VALUE_BYTES:,} bytes, got {size:,}")
+        raise InvalidRequest(f"{VALUE_LIMIT}, got {size:,}")
 
 
 def quorum(name: str, count: int | None) -> int:

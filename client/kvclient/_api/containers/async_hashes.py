@@ -24,7 +24,7 @@ from kvclient._calls.members import (
     removals_of,
     writes_of,
 )
-from kvclient._calls.validation import Key
+from kvclient._calls.validation import Key, checked_pair
 from kvclient.errors import InvalidRequest
 from kvproto.policy.counter_writers import TOTAL_MAX
 
@@ -339,5 +339,5 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
         await self._remove_existing("HDEL", name)
 
     def _encoded(self, item: tuple[Key, V]) -> tuple[bytes, bytes]:
-        field, value = item
-        return name_bytes(field), self._codec.values.encode(value)
+        field, value = checked_pair(item)
+        return name_bytes(field), self._codec.stored(value)

@@ -483,7 +483,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         return self._codec.value(self._key, _stored_in(reply))
 
     def _encoded(self, item: V) -> tuple[bytes]:
-        return (self._codec.values.encode(item),)
+        return (self._codec.stored(item),)
 
 
 def _stored_in(reply: Any) -> bytes:

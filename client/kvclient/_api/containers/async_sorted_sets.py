@@ -25,7 +25,7 @@ from kvclient._calls.members import (
     writes_of,
 )
 from kvclient._calls.score_pages import ScorePages
-from kvclient._calls.validation import Key
+from kvclient._calls.validation import Key, checked_pair
 
 
 class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float]):
@@ -549,7 +549,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
 
 
 def _encoded(item: tuple[Key, float]) -> tuple[bytes, bytes]:
-    member, score = item
+    member, score = checked_pair(item)
     return number_bytes("a score", score), name_bytes(member)
 
 

@@ -25,7 +25,7 @@ from kvclient._calls.members import (
     writes_of,
 )
 from kvclient._calls.one_pass import one_pass
-from kvclient._calls.validation import Key
+from kvclient._calls.validation import Key, checked_pair
 from kvclient.errors import InvalidRequest
 from kvproto.policy.counter_writers import TOTAL_MAX
 
@@ -332,5 +332,5 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
         self._remove_existing("HDEL", name)
 
     def _encoded(self, item: tuple[Key, V]) -> tuple[bytes, bytes]:
-        field, value = item
-        return name_bytes(field), self._codec.values.encode(value)
+        field, value = checked_pair(item)
+        return name_bytes(field), self._codec.stored(value)

@@ -480,7 +480,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
         return self._codec.value(self._key, _stored_in(reply))
 
     def _encoded(self, item: V) -> tuple[bytes]:
-        return (self._codec.values.encode(item),)
+        return (self._codec.stored(item),)
 
 
 def _stored_in(reply: Any) -> bytes:

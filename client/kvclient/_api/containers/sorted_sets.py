@@ -26,7 +26,7 @@ from kvclient._calls.members import (
 )
 from kvclient._calls.one_pass import one_pass
 from kvclient._calls.score_pages import ScorePages
-from kvclient._calls.validation import Key
+from kvclient._calls.validation import Key, checked_pair
 
 
 class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
@@ -544,7 +544,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
 
 
 def _encoded(item: tuple[Key, float]) -> tuple[bytes, bytes]:
-    member, score = item
+    member, score = checked_pair(item)
     return number_bytes("a score", score), name_bytes(member)
 
 
