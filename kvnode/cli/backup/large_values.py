@@ -38,7 +38,7 @@ from kvproto.formats.parts import (
     is_part_key,
     split,
 )
-from kvproto.formats.reserved import is_lease_key
+from kvproto.formats.reserved import RESTORE_MARKER_KEY, is_lease_key
 
 _ATTEMPTS = 5
 
@@ -61,7 +61,7 @@ async def with_all_parts(
     async with aclosing(without_deleted_members(unmixed_records(source, on_unstable))) as records:
         async for record in records:
             if not record.collection and is_part_key(record.key):
-                if await usage.is_unused(record):
+                if record.key == RESTORE_MARKER_KEY or await usage.is_unused(record):
                     continue
                 for version in saved_contents(record.versions).versions:
                     parts[record.key] = version._replace(value=b"")

@@ -32,7 +32,12 @@ from kvnode.cli.backup.conflict_log import decode_conflict
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot
 from kvnode.cli.backup.losses import end_losses
 from kvnode.cli.backup.missing import restore_missing
-from kvnode.cli.backup.resume import ForeignData, ResumePoint, find_resume_point, rounds_of
+from kvnode.cli.backup.resume import (
+    ForeignData,
+    ResumePoint,
+    find_resume_point,
+    rounds_of,
+)
 from kvnode.cli.backup.segments import count_keys, keys_of
 from kvnode.cli.backup.used_parts import is_unused_part, used_cards
 from kvnode.cli.backup.value_limit import check_value_limit
@@ -45,6 +50,7 @@ from kvnode.core.versions.saved import (
     is_saved_header,
 )
 from kvproto.formats.replica_answers import PENDING, UNREACHED
+from kvproto.formats.reserved import RESTORE_MARKER_KEY
 
 
 class Store(Protocol):
@@ -150,11 +156,16 @@ async def _restore_snapshot(
                 guard.add(name)  # The keyspace may have been created just now.
                 store = client.keyspace(name).stored()
                 async with settings.limit_lifted(client, name, keep=keep):
+                    if not point.has_all_values:
+                        await store.put(RESTORE_MARKER_KEY, b"unfinished")
                     await restorer.keyspace(
                         space, store, shown, done=point.segments, cards=cards[name]
                     )
             for name, lost in restorer.conflicts(snapshot, names):
                 await client.keyspace(name).stored().restore_conflicts(lost)
+            for (_, name), point in zip(spaces, done, strict=True):
+                if point.has_marker or not point.has_all_values:
+                    await client.keyspace(name).stored().delete(RESTORE_MARKER_KEY)
         except kvclient.KVError:
             await asyncio.to_thread(
                 check_value_limit, addresses, folder, snapshot, names, sent_bytes=restorer.largest
@@ -176,12 +187,13 @@ async def _resume_point(
     cards: Container[bytes] | None,
 ) -> ResumePoint:
     """Return how much of the backup the target keyspace already holds. Raises CommandError if it
-    holds other data.
+    holds other data, or a part of the backup that no interrupted restore has left.
     """
     if name not in client.topology.keyspaces:
         return ResumePoint({}, has_all_values=False)
     try:
-        return await find_resume_point(folder, space, client.keyspace(name).stored().saved(), cards)
+        present = client.keyspace(name).stored().saved()
+        point = await find_resume_point(folder, space, present, cards)
     except ForeignData as found:
         key = terminal.brief(found.key)
         why = f"is not empty: its key {key} holds data that is not in the backup. Restore"
@@ -191,11 +203,18 @@ async def _resume_point(
                 "restored values. Nodes remove them a minute or two after the delete if all "
                 "replicas are up (see `kvnode why-not-reaped`). Try again then, or restore"
             )
-        raise CommandError(
-            f"nothing was restored: keyspace {name!r} {why} under another name with "
-            f"--keyspace {shlex.quote(space.name)} --into NAME. To restore only the keys that "
-            "are absent, pass --missing"
-        ) from None
+    else:
+        if point.has_all_values or point.has_marker or not point.has_values:
+            return point
+        why = (
+            "is not empty, and has no interrupted restore to resume: the keys that it lacks may "
+            "have been deleted on purpose. Restore"
+        )
+    raise CommandError(
+        f"nothing was restored: keyspace {name!r} {why} under another name with "
+        f"--keyspace {shlex.quote(space.name)} --into NAME. To restore only the keys that "
+        "are absent, pass --missing"
+    )
 
 
 class Restorer:

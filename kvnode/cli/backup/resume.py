@@ -5,6 +5,9 @@ id is not compared, because `get_latest` can store the same version again under 
 every version in a keyspace is one of the snapshot's, the restore can go on without mixing with
 other data.
 
+A keyspace from which keys were deleted looks just the same, so a restore also keeps a hidden
+record, the *marker*, in each keyspace until it has written all of them.
+
 No progress file is needed: a restore resumes after SIGKILL, from a read-only folder, and from
 another machine.
 
@@ -41,6 +44,7 @@ from kvnode.core.versions.saved import (
 from kvnode.core.versions.types.header import Header
 from kvproto.formats.expiry import stored_expiry
 from kvproto.formats.parts import is_part_key
+from kvproto.formats.reserved import RESTORE_MARKER_KEY
 from kvproto.formats.timestamps import ms_of_hlc
 
 _SEGMENTS_A_ROUND = 4
@@ -78,6 +82,9 @@ class ResumePoint(NamedTuple):
     """Whether the target already has every unexpired value of the backup, on at least one
     replica.
     """
+    has_values: bool = False
+    """Whether the target has any unexpired value."""
+    has_marker: bool = False
 
 
 async def find_resume_point(
@@ -107,10 +114,16 @@ async def find_resume_point(
                 index = _VersionIndex(database)
                 for name in space.segments:
                     index.add_segment(await asyncio.to_thread(folder.read, name), cards)
+                has_marker = has_values = False
                 while key is not None:
-                    index.mark_present(key)
+                    if key.key == RESTORE_MARKER_KEY:
+                        has_marker = _is_live(key)
+                    else:
+                        index.mark_present(key)
+                        has_values = has_values or (not is_part_key(key.key) and _is_live(key))
                     key = await anext(present, None)
-                return ResumePoint(index.complete_segments(), index.has_all_values())
+                segments = index.complete_segments()
+                return ResumePoint(segments, index.has_all_values(), has_values, has_marker)
         except sqlite3.OperationalError as error:
             raise CommandError(f"cannot write a temporary file (see TMPDIR): {error}") from error
 
@@ -211,6 +224,12 @@ class _VersionIndex:
     def _segments_with(self, condition: str, *values: float) -> set[int]:
         query = f"SELECT DISTINCT segment FROM versions WHERE {condition}"
         return {segment for (segment,) in self._database.execute(query, values)}
+
+
+def _is_live(key: SavedRecord) -> bool:
+    """Return whether a record's newest version is a value that has not expired."""
+    newest = max(saved_contents(key.versions).versions, key=lambda one: one.timestamp, default=None)
+    return not (newest is None or newest.is_deleted or 0 < newest.expires_ms <= 1_000 * time.time())
 
 
 def _versions(key: SavedRecord) -> Iterator[tuple[bytes, SavedVersion]]:

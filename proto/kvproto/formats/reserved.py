@@ -10,6 +10,10 @@ LEASE_KEY_MARK = HIDDEN_KEY_MARK + b"lease\0"
 """The start of the key of a lease, which a node holds while it rewrites a counter."""
 LEASE_KEY_BYTES = len(LEASE_KEY_MARK) + 24
 """The key of a part or a card is longer, so it cannot be mistaken for that of a lease."""
+RESTORE_MARKER_KEY = (LEASE_KEY_MARK + b"restore").ljust(LEASE_KEY_BYTES, b"\0")
+"""Exists while a restore is unfinished. It has the form of a lease's key, so that nodes hide it,
+accept it in a full keyspace, and do not take it for a part. Backups leave it out.
+"""
 LOCK_WRITE_MARK = b"\0lck"
 """The start of the write id of every conditional put that writes a lock.
 

@@ -14,6 +14,9 @@ import pytest
 
 import kvclient
 from kvnode.cli.backup.folder import BackupFolder
+from kvnode.cli.backup.restore import Restorer
+from kvnode.cli.errors import CommandError
+from kvnode.cli.main import main
 from kvproto.formats import parts
 from tests.support.processes.nodes import finished, until, wait_for_topology, without_progress
 
@@ -96,6 +99,37 @@ def test_a_backup_does_not_reuse_an_emptied_file(db, name, run, tmp_path):
     segments(tmp_path)[0].write_bytes(b"")
     run("backup", tmp_path, "--keyspace", name)
     assert "0 damaged" in run("backup", tmp_path, "--verify")
+
+
+def test_only_an_unfinished_restore_is_resumed(db, name, run, tmp_path, monkeypatch):
+    db.alter_keyspace(name, resolve="siblings")
+    db.keyspace(name).put_many({"a": b"1", "b": b"2"})
+    run("backup", tmp_path, "--keyspace", name)
+    copy = f"{name}-copy"
+    words = ["restore", str(tmp_path), "--into", copy]
+
+    async def fail_after_one_key(_, keys, store, shown):
+        await store.restore([next(iter(keys))])
+        raise CommandError("cut short")
+
+    monkeypatch.setattr(Restorer, "_write", fail_after_one_key)
+    seeds = ",".join(member.address for member in db.topology.members)
+    for _ in range(2):
+        assert main([*words, "--seeds", seeds]) == 1
+    run("backup", tmp_path / "half", "--keyspace", copy)
+    assert b"restore" not in b"".join(
+        BackupFolder(tmp_path / "half").read(one.name) for one in segments(tmp_path / "half")
+    )
+    assert "restored 2 keys" in run(*words)
+    assert sorted(db.keyspace(copy).keys()) == [b"a", b"b"]
+
+    # A finished restore of fewer keys leaves the same as deletes whose tombstones are gone.
+    db.keyspace(name).put("c", b"3")
+    run("backup", tmp_path, "--keyspace", name)
+    assert "--missing" in run(*words, "--keyspace", name, status=1)
+    assert db.keyspace(copy).get("c") is None
+    run(*words, "--keyspace", name, "--missing")
+    assert db.keyspace(copy).get("c") == b"3"
 
 
 def test_a_restore_that_failed_halfway_can_be_run_again(db, name, run, tmp_path):
