@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from kvnode.cli import common_flags as flags
 from kvnode.cli.argument_types import Parser
@@ -31,6 +31,10 @@ them.
 """
 _FLAG = re.compile(r"--?[^-\d\s.]\S*$|--\S+$")
 """Matches what argparse treats as an option: not a negative number, and without spaces."""
+_DASHES = "\0--"
+"""Stands for an argument `--` that is data, which argparse drops before Python 3.13. No real
+argument has a NUL.
+"""
 _NO_PASSWORD_ARGUMENT = (
     "unexpected argument: --password takes no value, but prompts for one or reads it from a pipe"
 )
@@ -53,10 +57,25 @@ class Command:
 
 
 class _Parser(Parser):
-    """An ArgumentParser that raises a one-line UsageError instead of exiting."""
+    """An ArgumentParser that raises a one-line UsageError instead of exiting.
+
+    It also reads `--` and optional positional arguments alike on all versions of Python.
+    """
 
     def error(self, message: str) -> NoReturn:
         raise UsageError(f"{message} (see `{self.prog} --help`)")
+
+    def _get_value(self, action: argparse.Action, arg_string: str) -> Any:
+        return super()._get_value(action, _revealed(arg_string))
+
+    def _match_arguments_partial(
+        self, actions: Sequence[argparse.Action], arg_strings_pattern: str
+    ) -> list[int]:
+        """Keep an optional positional argument open while options follow, as Python 3.13 does."""
+        counts = super()._match_arguments_partial(actions, arg_strings_pattern)
+        while counts and not counts[-1] and arg_strings_pattern.startswith("O", sum(counts)):
+            counts.pop()
+        return counts
 
 
 class _Formatter(argparse.RawDescriptionHelpFormatter):
@@ -88,7 +107,8 @@ def parse(name: str, command: Command, words: Sequence[str]) -> Arguments:
     """
     parser = build_parser(name, command)
     _refuse_unknown_flags(parser, words)
-    arguments, extra = parser.parse_known_args(words)
+    arguments, extra = parser.parse_known_args(_with_hidden_dashes(words))
+    extra = [_revealed(word) for word in extra]
     if CHANGE_WORDS in arguments:
         setattr(arguments, CHANGE_WORDS, extra)
     elif extra and "password" in arguments:
@@ -98,6 +118,20 @@ def parse(name: str, command: Command, words: Sequence[str]) -> Arguments:
     if "url" in arguments:
         arguments.seeds = arguments.url and arguments.url.seeds
     return arguments
+
+
+def _with_hidden_dashes(words: Sequence[str]) -> list[str]:
+    """Replace each `--` that is an option's value, or that follows the first `--`."""
+    end = words.index("--") + 1 if "--" in words else len(words)
+    return [
+        *(re.sub(r"^(--[^=]+=)--\Z", rf"\1{_DASHES}", word) for word in words[:end]),
+        *(_DASHES if word == "--" else word for word in words[end:]),
+    ]
+
+
+def _revealed(word: str) -> str:
+    # Any other word keeps its type, which marks a default.
+    return word.replace(_DASHES, "--") if _DASHES in word else word
 
 
 def _refuse_unknown_flags(parser: Parser, words: Sequence[str]) -> None:

@@ -122,3 +122,25 @@ def test_help_shows_that_a_right_takes_at_most_one_prefix() -> None:
     shown = build_parser("user add", COMMANDS["user add"]).format_help()
     assert "--read [KEYSPACE [PREFIX]]" in shown
     assert "PREFIX ..." not in shown
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("put -- k --", {"key": b"k", "value": "--"}),
+        ("put -- -- --", {"key": b"--", "value": "--"}),
+        ("put k --if-value=-- -- v", {"if_value": "--", "value": "v"}),
+        ("get -- --", {"key": b"--"}),
+        ("keys -- --", {"prefix": b"--"}),
+        ("range c --reverse -- -- --", {"start": b"--", "end": b"--"}),
+        ("range c --limit 1 a b", {"start": b"a", "end": b"b"}),
+        ("incr k --ttl 5 3", {"by": 3}),
+        ("incr k --ttl 5", {"by": 1}),
+        ("save -- a --", {"folder": Path("--")}),
+        ("kill -- n1 --", {"ids": ["n1", "--"]}),
+    ],
+)
+def test_positional_arguments_may_follow_options_and_may_be_two_dashes(words, expected):
+    name, *rest = words.split()
+
+    assert expected.items() <= vars(parse(name, COMMANDS[name], rest)).items()
