@@ -14,11 +14,13 @@ import signal
 import time
 from collections.abc import Callable
 from datetime import UTC, tzinfo
+from pathlib import Path
 
 from kvnode.cli.errors import nearest
 from kvproto.formats.expiry import is_unix_time
 from kvproto.text.address import read_address
 from kvproto.text.habits import wildcard_position
+from kvproto.text.paths import user_path
 from kvproto.text.url import ClusterURL, read_url
 
 Parser = argparse.ArgumentParser
@@ -66,6 +68,16 @@ seconds = number_above_0("seconds")
 def key(text: str) -> bytes:
     """Return a key as the exact bytes of the command-line argument."""
     return os.fsencode(text)
+
+
+def path(text: str) -> Path:
+    """Parse a path. A shell leaves the `~` in `--data=~/x` alone, so it is expanded here."""
+    return user_path(text)
+
+
+def file_name(text: str) -> str:
+    """Do as `path`, but leave any other text as it is, such as `-`, a URL or a final slash."""
+    return str(user_path(text)) if text.startswith("~") else text
 
 
 def prefix(text: str) -> bytes:

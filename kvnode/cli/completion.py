@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import argparse
 import signal
-from pathlib import Path
 
 import shtab
 
 from kvnode import __version__
-from kvnode.cli.argument_types import Parser, signal_number
+from kvnode.cli.argument_types import Parser, path, signal_number
 from kvnode.cli.arguments import CHANGE_WORDS, Arguments
 from kvnode.cli.commands import ALIASES, COMMANDS
 
@@ -50,7 +49,7 @@ def _set_candidates(action: argparse.Action) -> None:
     """Give shtab the values to offer for an argument."""
     if action.metavar == "DIR":
         vars(action)["complete"] = _DIRECTORY
-    elif action.type is Path or action.metavar in _FILE_METAVARS:
+    elif action.type is path or action.metavar in _FILE_METAVARS:
         vars(action)["complete"] = shtab.FILE
     elif action.type is signal_number:
         action.choices = [each.name.removeprefix("SIG") for each in signal.Signals]

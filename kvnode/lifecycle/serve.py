@@ -47,6 +47,7 @@ from kvnode.storage.data_directory import DataDirectory, DataDirectoryError
 from kvnode.storage.port import StorageDamaged, StorageError, StorageFenced
 from kvnode.storage.privacy import is_open_to_others
 from kvproto.text.passwords import hide_passwords
+from kvproto.text.paths import user_path
 
 log = logging.getLogger(__name__)
 
@@ -330,14 +331,14 @@ def _gate_of(options: ServeOptions, config: ClusterConfig) -> Gate | None:
         return None
     (address,) = [node.address for node in config.nodes if node.id == options.node]
     host = address.rpartition(":")[0].strip("[]")
-    return Gate(Certificates(options.config.parent / config.certs, options.node, host))
+    return Gate(Certificates(user_path(config.certs, options.config.parent), options.node, host))
 
 
 def _folder_of(options: ServeOptions, config: ClusterConfig) -> Path:
     if options.data is not None:
         return options.data
     (own,) = [node.data for node in config.nodes if node.id == options.node]
-    return options.config.parent / own if own else options.home / options.node
+    return user_path(own, options.config.parent) if own else options.home / options.node
 
 
 def _warn(options: ServeOptions, config: ClusterConfig, listen: str) -> None:

@@ -51,6 +51,7 @@ from kvclient.testing.shapes import (
     ALL_REGIONS,
     Flow,
 )
+from kvproto.text.paths import user_path
 from kvproto.transport.tls import usual
 
 NODES_MAX = 50
@@ -116,7 +117,7 @@ class Cluster(ClusterClocks, ClusterProcesses):
         places = [name for name, count in (regions or {}).items() for _ in range(count)]
         self._region_of = dict(zip(self.ids, places, strict=False))
         self._region_delays_ms = {ALL_REGIONS: delay_ms}
-        self._given = directory
+        self._given = None if directory is None else user_path(directory)
         self._settings = in_memory(settings) if memory else settings
         self._has_links = links
         self._command = tuple(command or command_found())

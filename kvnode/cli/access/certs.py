@@ -30,6 +30,7 @@ from kvnode.lifecycle import cluster_key
 from kvnode.runtime.access import certificate_checks as checks
 from kvnode.runtime.settings import config
 from kvnode.storage.durable import write_file
+from kvproto.text.paths import user_path
 
 _FILE = "cluster.toml"
 _FOLDER = "certs"
@@ -181,7 +182,7 @@ def issue(
         ConfigError: cluster.toml is invalid.
     """
     members = config.load_members(home / _FILE)
-    folder = home / (members.certs or _FOLDER)
+    folder = user_path(members.certs or _FOLDER, home)
     places = {each.id: each.address for each in members.nodes} | dict(nodes or {})
     authority = Authority(home, folder)
     with _locked(home):

@@ -6,12 +6,12 @@ import argparse
 import re
 from contextlib import suppress
 from ipaddress import ip_address
-from pathlib import Path
 
 from kvnode.cli import common_flags as flags
 from kvnode.cli.argument_types import (
     Parser,
     integer,
+    path,
     peer,
 )
 from kvnode.cli.arguments import Command
@@ -48,7 +48,7 @@ def host(text: str) -> str:
 
 def _certs(parser: Parser) -> None:
     parser.add_argument(
-        "--data", type=Path, metavar="DIR",
+        "--data", type=path, metavar="DIR",
         help="the directory of cluster.toml (default: the current one, unless it has none or "
         "its cluster runs in .kvnode)",
     )  # fmt: skip

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 from kvnode.cli import common_flags as flags
 from kvnode.cli.argument_types import (
     Parser,
     integer,
+    path,
     prefix,
 )
 from kvnode.cli.arguments import Command
@@ -75,7 +74,7 @@ def _restore(parser: Parser) -> None:
 def _folder(parser: Parser, what: str) -> None:
     flags.cluster(parser)
     flags.timeout(parser, 30.0)
-    parser.add_argument("folder", type=Path, metavar="DIR", help=what)
+    parser.add_argument("folder", type=path, metavar="DIR", help=what)
     parser.add_argument(
         "--keyspace", action="append", default=[], metavar="NAME",
         help="only this keyspace; may be repeated (default: all)",

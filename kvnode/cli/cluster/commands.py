@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-from pathlib import Path
 
 from kvnode.cli import common_flags as flags
 from kvnode.cli.argument_types import (
@@ -11,6 +10,7 @@ from kvnode.cli.argument_types import (
     address,
     delay_ms,
     integer,
+    path,
     peer,
     regions,
     seeds,
@@ -38,7 +38,7 @@ def _up(parser: Parser) -> None:
     parser.add_argument(
         "--delay-ms", type=delay_ms, metavar="MS", help="the delay between regions, each way"
     )
-    parser.add_argument("--config", type=Path, metavar="F", help="create a cluster from this file")
+    parser.add_argument("--config", type=path, metavar="F", help="create a cluster from this file")
     parser.add_argument(
         "--base-port", type=integer("a port", 1, 64_000), metavar="P",
         help=f"node i of a new cluster gets port P+i-1 (default: {_BASE_PORT})",
@@ -56,7 +56,7 @@ def _serve(parser: Parser) -> None:
     parser.add_argument("--node", required=True, metavar="ID", help="the id of the node to run")
     parser.add_argument(
         "--config",
-        type=Path,
+        type=path,
         metavar="F",
         help="the path of cluster.toml; cluster.key must be in the same directory",
     )
@@ -71,7 +71,7 @@ def _serve(parser: Parser) -> None:
         help="with --join: the address at which other nodes reach this node",
     )
     parser.add_argument(
-        "--data", type=Path, metavar="DIR", help="the node's data directory (default: .kvnode/ID)"
+        "--data", type=path, metavar="DIR", help="the node's data directory (default: .kvnode/ID)"
     )
     parser.add_argument(
         "--listen",
@@ -187,7 +187,7 @@ def _config(parser: Parser) -> None:
         help="print every setting with its unit, default and effect",
     )
     parser.add_argument(
-        "--key", type=Path, metavar="DIR",
+        "--key", type=path, metavar="DIR",
         help="create DIR/cluster.key, which every machine of a new cluster needs",
     )  # fmt: skip
     parser.add_argument(
@@ -195,7 +195,7 @@ def _config(parser: Parser) -> None:
         help="print the current configuration of this node's cluster as a cluster.toml",
     )  # fmt: skip
     parser.add_argument(
-        "--check", type=Path, metavar="FILE",
+        "--check", type=path, metavar="FILE",
         help="validate this cluster.toml as `kvnode serve` would, without starting anything",
     )  # fmt: skip
     parser.add_argument(

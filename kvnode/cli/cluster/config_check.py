@@ -16,6 +16,7 @@ from kvnode.cli.errors import CommandError
 from kvnode.lifecycle.serve import ServeOptions, check_node
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.toml import ServeError, http_address, is_loopback
+from kvproto.text.paths import user_path
 
 
 def check(file: Path, node: str | None, *, insecure: bool) -> int:
@@ -45,7 +46,7 @@ def _check_data_directories(file: Path, nodes: list[config.NodeConfig]) -> None:
     for node in nodes:
         if node.data is None:
             continue
-        data = file.parent / node.data
+        data = user_path(node.data, file.parent)
         for path in (data, *data.parents):
             if (path.is_symlink() or path.exists()) and not path.is_dir():
                 raise CommandError(f"{file}: node {node.id}: {path} is not a directory")
@@ -62,7 +63,7 @@ def _check_pair(file: Path, first: config.NodeConfig, second: config.NodeConfig)
     if is_local and (shared := _listen_addresses(first) & _listen_addresses(second)):
         raise CommandError(f"{both} both listen on {min(shared)}")
     data, other = (
-        os.path.realpath(file.parent / (each.data or each.id)) for each in (first, second)
+        os.path.realpath(user_path(each.data or each.id, file.parent)) for each in (first, second)
     )
     if data == other and is_local:
         raise CommandError(f"{both} share the data directory {data}")

@@ -21,6 +21,7 @@ from kvnode.runtime.settings import config
 from kvnode.runtime.topology_codec import decode_topology
 from kvnode.storage.durable import write_file
 from kvproto.formats.reasons import Reason
+from kvproto.text.paths import user_path
 from kvproto.transport.tls import AUTHORITY, TLS, node_files
 
 _CERTS = "certs"
@@ -33,7 +34,7 @@ def prepare(arguments: Arguments) -> Path:
     if before is not None and any(node.id == arguments.node for node in before.nodes):
         return file
     certs = before.certs if before is not None else _adjacent_certs(file)
-    tls = None if certs is None else TLS(*node_files(file.parent / certs, arguments.node))
+    tls = None if certs is None else TLS(*node_files(user_path(certs, file.parent), arguments.node))
     try:
         known = admin_rpc.topology(arguments.join, tls=tls)
     except CommandError as error:

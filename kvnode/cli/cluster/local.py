@@ -54,6 +54,7 @@ from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import ClusterConfig
 from kvnode.storage.durable import PRIVATE_FOLDER, make_folder, write_file
 from kvproto.process.spawn import spawn_node
+from kvproto.text.paths import user_path
 from kvproto.transport.ready_probe import READY_TIMEOUT_S, poll_starting
 from kvproto.transport.tls import AUTHORITY, TLS
 
@@ -125,7 +126,7 @@ class LocalCluster:
         is invalid.
         """
         folder = self._members.certs
-        return None if folder is None else self.directory / folder
+        return None if folder is None else user_path(folder, self.directory)
 
     @property
     def name(self) -> str:

@@ -18,6 +18,7 @@ from kvnode.lifecycle.routes import RouteFile
 from kvnode.runtime.settings.config import ClusterConfig, NodeConfig
 from kvnode.runtime.settings.toml import HTTP_PORT_OFFSET, http_address
 from kvnode.runtime.sockets import listen
+from kvproto.text.paths import user_path
 from kvproto.transport.ready_probe import ReadyResponse, http_connection, probe_ready
 from kvproto.transport.tls import TLS
 
@@ -106,7 +107,7 @@ class LocalNode:
 
 def local_node(directory: Path, node: NodeConfig, tls: TLS | None = None) -> LocalNode:
     """Return the address and files of a node of the cluster in `directory`."""
-    folder = directory / (node.data or node.id)
+    folder = user_path(node.data or node.id, directory)
     pid_file = directory / f"{node.id}.pid"
     return LocalNode(node.id, node.address, folder.absolute(), pid_file, tls)
 

@@ -33,6 +33,7 @@ from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import ClusterConfig
 from kvnode.storage.durable import PRIVATE_FOLDER, make_folder
 from kvproto.text.formatting import listed
+from kvproto.text.paths import user_path
 from kvproto.text.url import VARIABLE, format_url
 from kvproto.transport.tls import AUTHORITY_KEY
 
@@ -173,7 +174,9 @@ def _link_certificates(home: Path, certs: str, data: Path) -> None:
 
     They are linked and not copied, so that a renewal in either directory reaches the nodes.
     """
-    if not (home / certs).is_dir():
+    if (folder := user_path(certs, home)) != home / certs:
+        certs = str(folder)  # It is in a home directory, where the copy finds it too.
+    if not folder.is_dir():
         raise CommandError(
             f"{home / CONFIG_FILE} enables TLS, but {home / certs} does not exist: "
             "run `kvnode certs` to create the certificates"

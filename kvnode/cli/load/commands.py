@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import argparse
 import re
-from pathlib import Path
 
 from kvnode.cli import common_flags as flags
 from kvnode.cli.argument_types import (
@@ -15,6 +14,7 @@ from kvnode.cli.argument_types import (
     delay_ms,
     integer,
     number_above_0,
+    path,
     regions,
     seconds,
     words,
@@ -58,7 +58,7 @@ def _bench(parser: Parser) -> None:
         help="the random seed; the same seed requests the same keys (default: %(default)s)",
     )  # fmt: skip
     parser.add_argument(
-        "--json", type=Path, metavar="F", help="write the full results to this file as JSON"
+        "--json", type=path, metavar="F", help="write the full results to this file as JSON"
     )
 
 
@@ -114,7 +114,7 @@ def _chaos(parser: Parser) -> None:
     )  # fmt: skip
     parser.add_argument(
         "--data",
-        type=Path,
+        type=path,
         metavar="DIR",
         help="create the cluster in this directory, and keep it afterwards",
     )
@@ -128,10 +128,10 @@ def _chaos(parser: Parser) -> None:
     _load(parser)
     _faults(parser)
     parser.add_argument(
-        "--history", type=Path, metavar="F", help="write every request and response to this file"
+        "--history", type=path, metavar="F", help="write every request and response to this file"
     )
     parser.add_argument(
-        "--judge", type=Path, metavar="F", help="check a saved history instead of running a cluster"
+        "--judge", type=path, metavar="F", help="check a saved history instead of running a cluster"
     )
 
 
@@ -180,7 +180,7 @@ def _faults(parser: Parser) -> None:
         "--seed", type=integer("a seed", 0, (1 << 32) - 1), metavar="N",
         help="the random seed; the same seed injects the same faults (default: random)",
     )  # fmt: skip
-    parser.add_argument("--schedule", type=Path, metavar="F", help="read the faults from this file")
+    parser.add_argument("--schedule", type=path, metavar="F", help="read the faults from this file")
     parser.add_argument(
         "--hard",
         action="store_true",

@@ -42,8 +42,8 @@ CLUSTER: Final = (
         key="certs",
         kind=toml.name(toml.TEXT_BYTES_MAX),
         default=None,
-        doc="The certificate directory created by `kvnode certs`, relative to this file. If "
-        "set, every port uses TLS and every caller must authenticate.",
+        doc="The certificate directory created by `kvnode certs`, relative to this file or to "
+        "`~`. If set, every port uses TLS and every caller must authenticate.",
     ),
 )
 REGION: Final = (
@@ -101,7 +101,7 @@ NODE: Final = (
         kind=toml.name(toml.TEXT_BYTES_MAX),
         default=None,
         derived_default="the node's id",
-        doc="The node's data directory, relative to the cluster directory.",
+        doc="The node's data directory, relative to the cluster directory or to `~`.",
     ),
 )
 KEYSPACE: Final = (

@@ -29,6 +29,7 @@ from pathlib import Path
 from typing import Final, Generic, NoReturn, Self, TypeVar
 
 from kvproto.text.passwords import hide_passwords
+from kvproto.text.paths import user_path
 
 T = TypeVar("T")
 
@@ -130,7 +131,7 @@ class TLS:
             raise ValueError("cert and key must be given together")
         if (user is None) != (password is None):
             raise ValueError("user and password must be given together")
-        self.files = [Path(file) for file in (ca, cert, key) if file is not None]
+        self.files = [user_path(file) for file in (ca, cert, key) if file is not None]
         self.user = user
         """The user who logs in with a password; None if the certificate identifies the caller."""
         self.authorization = "" if user is None else basic(user, password or "")
@@ -171,7 +172,7 @@ class TLS:
         Returns:
             The credentials. A missing or invalid file is reported only when they are first used.
         """
-        home, name = Path(folder), user or ADMIN
+        home, name = user_path(folder), user or ADMIN
         if password is not None:
             return cls(home / AUTHORITY, user=name, password=password)
         found = cls(*_files(home, name if user else _name_or_secret(home, name)))

@@ -12,6 +12,7 @@ import ssl
 from dataclasses import dataclass, field
 from urllib.parse import parse_qsl, unquote_to_bytes, urlsplit
 
+from kvnode.cli.argument_types import file_name
 from kvnode.cli.errors import UsageError
 
 PASSWORD_VARIABLE = "REDISCLI_AUTH"
@@ -70,10 +71,11 @@ def parse_url(url: str) -> Server:
 
 
 def _tls_context(options: dict[str, str]) -> ssl.SSLContext:
+    files = {name: file_name(text) for name, text in options.items()}
     try:
-        context = ssl.create_default_context(cafile=options.get("ssl_ca_certs"))
-        if "ssl_certfile" in options:
-            context.load_cert_chain(options["ssl_certfile"], options.get("ssl_keyfile"))
+        context = ssl.create_default_context(cafile=files.get("ssl_ca_certs"))
+        if "ssl_certfile" in files:
+            context.load_cert_chain(files["ssl_certfile"], files.get("ssl_keyfile"))
     except OSError as error:
         raise UsageError(f"cannot load the certificates that the URL names: {error}") from None
     return context
