@@ -10,10 +10,13 @@ from __future__ import annotations
 import base64
 import math
 import re
-from collections.abc import Mapping, Sequence
+import shlex
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import count, filterfalse
 from typing import Any
 
-from kvnode.cli.exports import expiry, json_values
+from kvnode.cli.exports import expiry, json_values, mongodb
 from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import (
     BASE64,
@@ -49,9 +52,20 @@ def normalized(name: str) -> str:
     return "_".join(name.replace("-", " ").replace("\ufeff", "").casefold().split())
 
 
+def numbered(names: Sequence[str]) -> list[str]:
+    """Make names unique. Columns that share the name `id` become `id (1)`, `id (2)` and so on."""
+    counts, taken = Counter(names), set(names)
+    free = {name: filterfalse(taken.__contains__, _numberings(name)) for name in taken}
+    return [name if counts[name] == 1 else next(free[name]) for name in names]
+
+
+def _numberings(name: str) -> Iterator[str]:
+    return (f"{name} ({number})" for number in count(1))
+
+
 def missing_column(names: Sequence[str], options: Options) -> str | None:
     """Return an error message if a required column is not among `names`."""
-    found = set(map(normalized, names))
+    found = set(map(normalized, [*names, *numbered(names)]))
     if options.is_export:
         found |= {name.removesuffix(BASE64) for name in found}
     key = KEY if options.key is None else options.key
@@ -59,13 +73,15 @@ def missing_column(names: Sequence[str], options: Options) -> str | None:
     if _has_typed_columns(names, options):
         value = None  # The members of sets and lists have none.
     if normalized(key) not in found:
-        absent, advice = key, "choose the key with --key COLUMN"
+        column = mongodb.ID_FIELD if mongodb.ID_FIELD in names else "COLUMN"
+        absent, advice = key, f"choose the key with --key {column}"
     elif value is not None and normalized(value) not in found:
         absent = value
-        advice = f"choose the value with --value COLUMN, or store whole rows with only --key {key}"
+        advice = "choose the value with --value COLUMN, or store whole rows with only --key "
+        advice += shlex.quote(key)
     else:
         return None
-    return f"there is no column {absent!r} (found: {_headings(names)}); {advice}"
+    return f"there is no column {absent!r} (found: {_headings(numbered(names))}); {advice}"
 
 
 def _has_typed_columns(names: Sequence[str], options: Options) -> bool:
@@ -88,6 +104,8 @@ class Columns:
         """
         if problem := missing_column(names, options):
             raise BadRow(problem)
+        self.names = numbered(names)
+        """The unique names of the columns, by which a record holds its cells."""
         self._options = options
         self._notes = notes
         self._stores_record = options.key is not None and options.value is None
@@ -105,14 +123,35 @@ class Columns:
         self._columns = {
             role: column
             for role, name in wanted.items()
-            if (column := _find(name, names)) is not None
+            if (column := self._find(role, name, names)) is not None
         }
-        self.used = list(names if self._stores_record else self._columns.values())
+        self.used = list(self.names if self._stores_record else self._columns.values())
         """The columns that `row` reads."""
-        for name in self.used:
-            if names.count(name) > 1:
-                raise BadRow(f"two columns are called {name!r} (found: {_headings(names)})")
-        self._add_notes(names)
+        if self._stores_record and (new := [name for name in self.names if name not in names]):
+            notes.add(f"columns with the same heading were stored as {_headings(new)}")
+        self._add_notes(self.names)
+
+    def _find(self, role: str, wanted: str, headings: Sequence[str]) -> str | None:
+        """Return the column named `wanted`. A name that differs only in case or spacing also
+        matches, if it is unique.
+        """
+        if wanted in self.names:
+            return wanted
+        similar = [
+            name
+            for name, heading in zip(self.names, headings, strict=True)
+            if normalized(wanted) in (normalized(name), normalized(heading))
+        ]
+        if len(similar) > 1:
+            advice = "rename one of them in the file"
+            if role in (KEY, VALUE):
+                other = VALUE if role == KEY else KEY
+                also = f" --{other} {other}" if self._options.is_export else ""
+                choices = (f"--{role} {shlex.quote(name)}{also}" for name in similar)
+                advice = f"pass {listed(choices, last='or')}"
+            found = _headings(self.names)
+            raise BadRow(f"two columns are called {wanted!r} (found: {found}); {advice}")
+        return similar[0] if similar else None
 
     def _add_notes(self, names: Sequence[str]) -> None:
         if self._options.is_export:
@@ -125,7 +164,8 @@ class Columns:
 
     def row(self, record: Record) -> Row:
         """Convert an input record to the row to store. Raises BadRow if the record is invalid."""
-        if isinstance(self._cell(record, KEY), dict | list):
+        is_compound = isinstance(self._cell(record, KEY), dict | list)
+        if is_compound and self._name(KEY) != mongodb.ID_FIELD:
             raise BadRow(f"the key in column {self._name(KEY)!r} must be a string or a number")
         key = self._data(record, KEY)
         if not key:
@@ -179,7 +219,8 @@ class Columns:
 
     def _cell(self, record: Record, role: str) -> Any:
         name = self._columns.get(role)
-        return None if name is None else record[name]
+        cell = None if name is None else record[name]
+        return mongodb.unwrapped(cell) if role in (KEY, EXPIRES, TTL) else cell
 
     def _data(self, record: Record, role: str) -> bytes | None:
         plain, coded = self._cell(record, role), self._cell(record, role + BASE64)
@@ -215,18 +256,6 @@ class Columns:
             advice = "if the column is not an expiry, pass --ignore-expiry"
             subject = f"in column {self._name(role)!r}, the value {text[:40]!r}"
             raise BadRow(f"{subject} {error} ({advice})") from None
-
-
-def _find(wanted: str, names: Sequence[str]) -> str | None:
-    """Return the column named `wanted`. A name that differs only in case or spacing also matches,
-    if it is unique.
-    """
-    if wanted in names:
-        return wanted
-    similar = [name for name in names if normalized(name) == normalized(wanted)]
-    if len(similar) > 1:
-        raise BadRow(f"two columns are called {wanted!r} (found: {_headings(names)})")
-    return similar[0] if similar else None
 
 
 def _text(cell: Any) -> str:

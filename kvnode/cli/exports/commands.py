@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import argparse
-from pathlib import Path
 
 from kvnode.cli import common_flags as flags
 from kvnode.cli.argument_types import (
     Parser,
     encoding,
+    file_name,
     key,
+    path,
     prefix,
     seconds_or_never,
     separator,
@@ -25,6 +26,7 @@ def _import(parser: Parser) -> None:
     flags.consistency(parser)
     parser.add_argument(
         "file",
+        type=file_name,
         metavar="FILE",
         help="CSV, TSV or JSON; - for standard input; or redis://HOST:PORT[/DB] for a Redis server",
     )
@@ -60,6 +62,14 @@ def _import(parser: Parser) -> None:
     parser.add_argument(
         "--no-quotes", action="store_true", help="treat quotes in a table as ordinary characters"
     )
+    parser.add_argument(
+        "--no-header", action="store_true",
+        help="the table's first row is data, and its columns are called 1, 2 and so on",
+    )  # fmt: skip
+    parser.add_argument(
+        "--pairs", action="store_true",
+        help='each field of a JSON object is a key with its value, as in {"a": 1, "b": 2}',
+    )  # fmt: skip
 
 
 def _export(parser: Parser) -> None:
@@ -72,11 +82,12 @@ def _export(parser: Parser) -> None:
         help="only keys with this prefix, and collections whose names have it",
     )  # fmt: skip
     parser.add_argument(
-        "--out", metavar="FILE", help="write this file atomically (default: standard output)"
-    )
+        "--out", type=file_name, metavar="FILE",
+        help="write this file atomically (default: standard output)",
+    )  # fmt: skip
     parser.add_argument(
         "--format",
-        choices=("jsonl", "csv", "tsv"),
+        choices=("json", "jsonl", "csv", "tsv"),
         help="the output format (default: from FILE's extension, or jsonl)",
     )
 
@@ -89,7 +100,7 @@ def _save(parser: Parser) -> None:
     parser.add_argument(
         "prefix", type=prefix, metavar="PREFIX", help="the key prefix; '' selects all keys"
     )
-    parser.add_argument("folder", type=Path, metavar="DIR", help="the destination directory")
+    parser.add_argument("folder", type=path, metavar="DIR", help="the destination directory")
     flags.jobs(parser)
 
 
@@ -107,7 +118,7 @@ def _watch(parser: Parser) -> None:
         help="print all existing keys first, unless the cursor file has a cursor",
     )  # fmt: skip
     parser.add_argument(
-        "--cursor-file", type=Path, metavar="FILE",
+        "--cursor-file", type=path, metavar="FILE",
         help="continue from the cursor in this file, and update it after each page",
     )  # fmt: skip
     parser.add_argument(

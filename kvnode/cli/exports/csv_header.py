@@ -1,20 +1,24 @@
 """Finds the header of a table, and with it the character that separates the cells.
 
 The header is the first line that has the required columns; a title may precede it. If no line has
-them, the error lists the columns of the line that looks most like a header.
+them, the error lists the columns of the line that looks most like a header. With --no-header, the
+columns are numbered instead.
 """
 
 from __future__ import annotations
 
 import csv
 import re
+import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from kvnode.cli.exports.columns import missing_column
 from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import BadLine
+from kvproto.text.formatting import listed
 
 TITLE_LINES = 20
 """The number of lines at the start of a file that are searched for the header."""
@@ -63,6 +67,8 @@ def find_header(head: Sequence[str], options: Options, notes: Notes) -> Header:
 
     Raises: BadLine.
     """
+    if options.no_header:
+        return _numbered_header(head, options)
     candidates = list(_candidates(head, options))
     fitting = [one for one in candidates if missing_column(one.names, options) is None]
     if not fitting:
@@ -82,7 +88,8 @@ def find_header(head: Sequence[str], options: Options, notes: Notes) -> Header:
         advice = "write CSV instead (`psql --csv`, `sqlite3 -header -csv`)"
         raise BadLine(header.first_line, f"the table is padded with spaces for display; {advice}")
     if problem := missing_column(header.names, options):
-        raise BadLine(header.first_line, f"{problem}. The first row must name the columns")
+        advice = f"But if this row is data and no header, pass {_headerless_flags(header)} instead"
+        raise BadLine(header.first_line, f"{problem}. {advice}")
     above = head[: header.first_line - 1]
     if any(
         line.strip(_SEPARATORS + ' "\r\n') and not _SEPARATOR_LINE.match(line) for line in above
@@ -91,6 +98,41 @@ def find_header(head: Sequence[str], options: Options, notes: Notes) -> Header:
     if header.is_spaced:
         notes.add("the header has a space after each separator, so such spaces were removed")
     return header
+
+
+def _numbered_header(head: Sequence[str], options: Options) -> Header:
+    """Return the header 1, 2, … for a table that has none. Raises BadLine."""
+    above = 1 if _SEPARATOR_LINE.match(head[0]) else 0
+    shapes = {
+        separator: _usual_shape(head[above:], separator, options)
+        for separator in options.separator or _SEPARATORS
+    }
+    most = max(rows for rows, _ in shapes.values())
+    separators = [separator for separator, (rows, _) in shapes.items() if rows == most]
+    if most and len(separators) > 1:
+        words = ("tab" if each == "\t" else shlex.quote(each) for each in separators)
+        choices = listed((f"--separator {word}" for word in words), last="or")
+        raise BadLine(1, f"several characters could separate the columns: add {choices}")
+    _, width = shapes[separators[0]]
+    header = Header(1, above, separators[0], [str(number + 1) for number in range(width)])
+    if missing_column(header.names, options):
+        raise BadLine(1, f"the columns are numbered 1 to {width}: pass {_headerless_flags(header)}")
+    return header
+
+
+def _usual_shape(lines: Sequence[str], separator: str, options: Options) -> tuple[int, int]:
+    """Return how many rows have the most common width above one cell, and that width."""
+    widths = Counter[int]()
+    with suppress(csv.Error):  # The separator is wrong, or the lines end inside a quoted cell.
+        for cells in reader(lines, separator, options, strict=True):
+            if len(cells) > 1:
+                widths[len(cells)] += 1
+    return max(((rows, width) for width, rows in widths.items()), default=(0, 1))
+
+
+def _headerless_flags(header: Header) -> str:
+    """Return the options that import every cell of a table whose first column has the keys."""
+    return "--no-header --key 1" + (" --value 2" if len(header.cells) == 2 else "")
 
 
 def _candidates(head: Sequence[str], options: Options) -> Iterator[Header]:

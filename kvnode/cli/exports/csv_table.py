@@ -98,14 +98,14 @@ class _Table:
 
     def __init__(self, header: Header, options: Options, notes: Notes) -> None:
         self._header = header
-        self._names = header.names
         self._options = options
         self._notes = notes
-        self._has_export_header = set(FIELDS) <= set(map(normalized, self._names))
+        self._has_export_header = set(FIELDS) <= set(map(normalized, header.names))
         try:
-            self._columns = Columns(self._names, options, notes)
+            self._columns = Columns(header.names, options, notes)
         except BadRow as error:
             raise BadLine(header.first_line, str(error)) from None
+        self._names = self._columns.names
 
     def rows(self, lines: Iterable[str]) -> Iterator[Row]:
         """Yield the table's rows. Raises BadLine at the first invalid line."""
@@ -147,6 +147,8 @@ class _Table:
             return False
         if len(cells) == 1 and (footer := _ROW_COUNT.fullmatch(cells[0])):
             return footer[1] != str(rows_above)
+        if self._options.no_header:
+            return True
         if cells[-1].strip() != self._header.cells[-1].strip() or (
             [normalized(cell).strip('"') for cell in cells]
             != list(map(normalized, self._header.cells))
@@ -160,14 +162,15 @@ class _Table:
 
     def _record(self, cells: list[str]) -> dict[str, str]:
         width = len(self._names)
+        model = "the usual row" if self._options.no_header else "the header"
         if any(map(str.strip, cells[width:])):
             advice = "a cell that contains the separator must be in quotes"
-            raise BadRow(f"it has {len(cells)} cells, but the header has {width}: {advice}")
+            raise BadRow(f"it has {len(cells)} cells, but {model} has {width}: {advice}")
         if len(cells) == 1 < width:
-            found = f"it has 1 cell, but the header has {width}: {cells[0][:40]!r}"
+            found = f"it has 1 cell, but {model} has {width}: {cells[0][:40]!r}"
             raise BadRow(f"{found} is not a row with the separator {self._header.separator!r}")
         if len(cells) < width:
-            self._notes.add("some rows are shorter than the header; their last cells are empty")
+            self._notes.add(f"some rows are shorter than {model}; their last cells are empty")
             cells += [""] * (width - len(cells))
         record = dict(zip(self._names, cells, strict=False))
         for name in self._columns.used:

@@ -1,4 +1,4 @@
-"""`kvnode export`: writes a keyspace as JSON Lines, CSV or TSV, to a file or a pipe.
+"""`kvnode export`: writes a keyspace as JSON, JSON Lines, CSV or TSV, to a file or a pipe.
 
 An output file is written atomically and contains each key once. A typed key has a row for each of
 its members. A key that cannot be exported is reported, and the export continues with the others.
@@ -68,7 +68,7 @@ def export(arguments: Arguments) -> int:
         while some := list(islice(keys, _SPOOLED_AT_ONCE)):
             listed.add(some)
         has_typed_keys, last_typed = any(key_type for _, key_type in listed), None
-        sheet = RowWriter(file, _SEPARATORS.get(kind), has_typed_keys=has_typed_keys)
+        sheet = RowWriter(file, kind, has_typed_keys=has_typed_keys)
         rows = _all_rows(keyspace, listed, arguments.prefix, arguments.timeout)
         if kind in _SEPARATORS and not has_typed_keys:
             rows = _without_typed_keys(rows)
@@ -85,6 +85,7 @@ def export(arguments: Arguments) -> int:
                 else:
                     missing += 1
                     _report_failure(row, missing)
+            sheet.complete()
     took = terminal.seconds(time.monotonic() - began)
     done = f"exported {terminal.count(exported, 'key')} in {took}: {missing:,} failed"
     print(done, file=sys.stderr)
@@ -182,19 +183,30 @@ def _written(name: str | None) -> Iterator[BinaryIO]:
 
 
 class RowWriter:
-    """Writes rows as a table with a separator, or without one as JSON Lines."""
+    """Writes rows in the format `csv`, `tsv` or `json`, and for any other name as JSON Lines."""
 
-    def __init__(
-        self, file: BinaryIO, separator: str | None, *, has_typed_keys: bool = False
-    ) -> None:
+    def __init__(self, file: BinaryIO, kind: str, *, has_typed_keys: bool = False) -> None:
         self._text = io.TextIOWrapper(file, "utf-8", newline="")
-        self.write: Callable[[Row], None] = self._as_json
-        if separator:
+        self.write: Callable[[Row], None] = self._as_line
+        self._is_array, self._is_empty = kind == "json", True
+        if self._is_array:
+            self._text.write("[")
+            self.write = self._as_item
+        elif separator := _SEPARATORS.get(kind):
             table = csv_table.Writer(self._text, separator, has_typed_keys=has_typed_keys)
             self.write = table.write
 
-    def _as_json(self, row: Row) -> None:
+    def _as_line(self, row: Row) -> None:
         self._text.write(json_lines.encode_row(row))
+
+    def _as_item(self, row: Row) -> None:
+        self._text.write(("\n" if self._is_empty else ",\n") + json_lines.encode_row(row)[:-1])
+        self._is_empty = False
+
+    def complete(self) -> None:
+        """Mark the end of the rows. An array that was cut short stays open, and so is invalid."""
+        if self._is_array:
+            self._text.write("\n]\n")
 
     def end(self) -> None:
         """Flush the output, and leave the file open."""

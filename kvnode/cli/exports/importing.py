@@ -20,7 +20,7 @@ from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.data.files import FATAL, GIVE_UP_AFTER, Loader, Store, Tally, report, value_limit
-from kvnode.cli.errors import FAILED, CommandError
+from kvnode.cli.errors import FAILED, CommandError, UsageError
 from kvnode.cli.exports import csv_table, json_lines
 from kvnode.cli.exports.background_reading import abandonable, read_in_background
 from kvnode.cli.exports.from_redis.command import import_redis
@@ -68,7 +68,13 @@ def import_rows(arguments: Arguments) -> int:
 
 def rows_of(file: BinaryIO, options: Options, notes: Notes) -> Iterator[Row]:
     """Return the rows of a JSON file or a table. The iterator raises BadLine."""
+    if options.pairs and not options.is_export:
+        raise UsageError("--pairs takes keys and values from the fields: omit --key and --value")
     is_json, text = decode(file, options.encoding)
+    if options.no_header and is_json:
+        raise UsageError("--no-header applies to tables, but this file is JSON")
+    if options.pairs and not is_json:
+        raise UsageError("--pairs applies to JSON objects, but this file is not JSON")
     return (json_lines.read if is_json else csv_table.read)(text, options, notes)
 
 

@@ -1,7 +1,8 @@
 """Writes JSON Lines, and reads JSON objects: one per line, pretty-printed, or in an array.
 
 `read` inverts `encode_row` for any bytes. It decodes one object at a time, so its memory depends on
-the largest object and not on the file, even if a whole array is on one line. See jsonlines.org.
+the largest object and not on the file, even if a whole array is on one line. With --pairs, it
+decodes one field at a time. See jsonlines.org.
 """
 
 from __future__ import annotations
@@ -13,9 +14,10 @@ from functools import lru_cache, partial
 from typing import Any
 
 from kvnode.cli.exports.columns import Columns
-from kvnode.cli.exports.json_values import decode_at, quoted
+from kvnode.cli.exports.json_values import Number, decode_at, encode, quoted
+from kvnode.cli.exports.mongodb import ID_FIELD
 from kvnode.cli.exports.options import Notes, Options
-from kvnode.cli.exports.rows import BadLine, BadRow, Row, fields_of
+from kvnode.cli.exports.rows import KEY, VALUE, BadLine, BadRow, Row, fields_of
 from kvnode.cli.exports.source import LINE_MAX
 
 _NOISE = re.compile(r"[\x00-\x08\x0e-\x1f]")
@@ -28,6 +30,7 @@ _LONGEST_TOKEN = len(r"\ud83d\ude00")
 """The length of the longest JSON escape (a surrogate pair). A syntax error this close to the end of
 the buffer may only mean that more input is needed.
 """
+_PAIRS_ADVICE = "But if each field is a key with its value, pass --pairs instead"
 
 
 def encode_row(row: Row) -> str:
@@ -47,14 +50,14 @@ def read(chunks: Iterable[str], options: Options, notes: Notes) -> Iterator[Row]
 
     Raises: BadLine.
     """
-    scanner = _Scanner(iter(chunks))
+    scanner = _Scanner(iter(chunks), has_pairs=options.pairs)
     columns_for = lru_cache(partial(Columns, options=options, notes=notes))
     try:
         for record in scanner.objects():
             try:
                 columns = columns_for(tuple(record))
             except BadRow as error:
-                raise BadRow(f"{error}{'' if scanner.item else _nesting_advice(record)}") from None
+                raise BadRow(f"{error}{'' if scanner.item else _layout_advice(record)}") from None
             yield columns.row(record)
     except (BadRow, RecursionError) as error:
         why = str(error) if isinstance(error, BadRow) else "the JSON is nested too deeply"
@@ -62,17 +65,20 @@ def read(chunks: Iterable[str], options: Options, notes: Notes) -> Iterator[Row]
         raise BadLine(scanner.line, item + why) from None
 
 
-def _nesting_advice(record: dict[str, Any]) -> str:
+def _layout_advice(record: dict[str, Any]) -> str:
     for name, value in record.items():
         if isinstance(value, list) and value and isinstance(value[0], dict):
-            return f". If the rows are in {name[:40]!r}, extract that array first, as with jq"
-    return ""
+            nested = f"If the rows are in {name[:40]!r}, extract that array first, as with jq"
+            return f". {nested}. {_PAIRS_ADVICE}"
+    return "" if ID_FIELD in record else f". {_PAIRS_ADVICE}"
 
 
 class _Scanner:
     """Finds the objects at the top level of a text, or directly inside top-level arrays."""
 
-    def __init__(self, chunks: Iterator[str]) -> None:
+    def __init__(self, chunks: Iterator[str], *, has_pairs: bool) -> None:
+        self._has_pairs = has_pairs
+        """Whether each field of an object is a record of its own."""
         self._chunks = chunks
         self._text = ""
         self._index = 0
@@ -94,39 +100,61 @@ class _Scanner:
         """
         while first := self._peek():
             if first == "[":
-                yield from self._array()
+                for _ in self._items("]"):
+                    self.item += 1
+                    yield from self._records()
+                self.item = 0
             else:
-                yield self._object()
+                yield from self._records()
 
-    def _array(self) -> Iterator[dict[str, Any]]:
+    def _items(self, closing: str) -> Iterator[None]:
+        """Pass an opening bracket, and yield before each item, which the caller must consume."""
         self._index += 1
         following = self._peek()
-        while following != "]":
-            self.item += 1
-            yield self._object()
+        while following != closing:
+            yield
             following = self._peek()
             if following == ",":
                 self._index += 1
-            elif following != "]":
+            elif following != closing:
                 found = repr(following) if following else "the end of the file"
-                raise BadRow(f"invalid JSON: expected ',' or ']' after this item, found {found}")
+                expected = f"expected ',' or {closing!r} after this item"
+                raise BadRow(f"invalid JSON: {expected}, found {found}")
         self._index += 1
-        self.item = 0
 
-    def _object(self) -> dict[str, Any]:
-        if (first := self._peek()) != "{":
+    def _records(self) -> Iterator[dict[str, Any]]:
+        self._expect("{", 'expected a JSON object such as {"key": …, "value": …}')
+        if not self._has_pairs:
+            yield self._value()
+            return
+        for _ in self._items("}"):
+            self._expect('"', "invalid JSON: expected a name in double quotes")
+            name = self._value()
+            self._expect(":", "invalid JSON: expected ':'")
+            self._index += 1
+            self._peek()
+            value = self._value()
+            yield {KEY: name, VALUE: encode(None) if value is None else value}
+
+    def _expect(self, character: str, problem: str) -> None:
+        if (first := self._peek()) != character:
             text = self._text[self._index : self._index + 20].partition("\n")[0]
-            found = repr(text) if first else "the end of the file"
-            raise BadRow(f'expected a JSON object such as {{"key": …, "value": …}}, found {found}')
+            raise BadRow(f"{problem}, found {repr(text) if first else 'the end of the file'}")
+
+    def _value(self) -> Any:
         while True:
             try:
-                record: dict[str, Any]
-                record, self._index = decode_at(self._text, self._index)
+                value, end = decode_at(self._text, self._index)
             except json.JSONDecodeError as error:
                 is_cut = error.pos + _LONGEST_TOKEN >= len(self._text)
                 offset, why = error.pos - self._index, error.msg
             else:
-                return record
+                # A number near the end of the buffer may continue in the next chunk.
+                is_cut = isinstance(value, Number) and end + _LONGEST_TOKEN >= len(self._text)
+                if is_cut and self._read_more():
+                    continue
+                self._index = end
+                return value
             if not (is_cut or why.startswith("Unterminated string")) or not self._read_more():
                 self._start = min(self._index + offset, len(self._text.rstrip()))
                 raise BadRow(f"invalid JSON: {why.removesuffix(' at').removesuffix(' starting')}")
@@ -150,7 +178,8 @@ class _Scanner:
         pieces = [self._text[self._index :]]
         kept, added = len(pieces[0]), 0
         if kept > LINE_MAX:
-            raise BadRow(f"an object has more than {LINE_MAX:,} characters")
+            advice = "" if self._has_pairs or self.item else f". {_PAIRS_ADVICE}"
+            raise BadRow(f"an object has more than {LINE_MAX:,} characters{advice}")
         try:
             for chunk in self._chunks:
                 pieces.append(chunk)

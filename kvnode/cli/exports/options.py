@@ -20,6 +20,8 @@ class Options:
     encoding: str | None = None
     separator: str | None = None
     no_quotes: bool = False
+    no_header: bool = False
+    pairs: bool = False
 
     @property
     def is_export(self) -> bool:

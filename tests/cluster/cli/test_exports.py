@@ -41,7 +41,7 @@ def test_import_stores_nothing_from_a_file_with_a_bad_line(trio: Nodes, tmp_path
         assert client.get("good") is None
 
 
-@pytest.mark.parametrize("name", ["rows.jsonl", "rows.csv", "rows.tsv"])
+@pytest.mark.parametrize("name", ["rows.json", "rows.jsonl", "rows.csv", "rows.tsv"])
 def test_export_then_import_reproduces_the_rows(trio: Nodes, tmp_path: Path, name: str) -> None:
     file = tmp_path / name
     with trio.client() as client:
@@ -58,6 +58,8 @@ def test_export_then_import_reproduces_the_rows(trio: Nodes, tmp_path: Path, nam
         assert status == 0, printed
         assert "exported 9 keys" in printed
         assert ("key\tvalue" in file.read_text("utf-8")) == name.endswith(".tsv")
+        if name.endswith(".json"):
+            assert len(json.loads(file.read_bytes())) == 9
         client.drop_keyspace(name[5:])
         client.create_keyspace(name[5:], ttl=500)
         wait_for_topology(client)

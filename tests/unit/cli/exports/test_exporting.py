@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -11,7 +12,8 @@ import pytest
 import kvclient
 from kvnode.cli.exports import exporting
 from kvnode.cli.exports.exporting import Missing, RowWriter, rows_of
-from kvnode.cli.exports.rows import Row
+from kvnode.cli.exports.rows import BadLine, Row
+from tests.unit.cli.exports.reading import read
 
 Listed = Sequence[kvclient.Row | kvclient.KVError]
 
@@ -78,12 +80,36 @@ def test_export_stops_if_the_cluster_is_unavailable() -> None:
 
 
 @pytest.mark.parametrize(
-    ("separator", "start"), [(",", "\ufeffkey,"), ("\t", "\ufeffkey\t"), (None, '{"key": "a"')]
+    ("kind", "start"), [("csv", "\ufeffkey,"), ("tsv", "\ufeffkey\t"), ("jsonl", '{"key": "a"')]
 )
-def test_the_row_writer_leaves_its_file_open(separator: str | None, start: str) -> None:
+def test_the_row_writer_leaves_its_file_open(kind: str, start: str) -> None:
     file = io.BytesIO()
-    sheet = RowWriter(file, separator)
+    sheet = RowWriter(file, kind)
     sheet.write(Row(b"a", b"1"))
     sheet.end()
 
     assert file.getvalue().decode().startswith(start)
+
+
+def as_json(rows, *, is_complete=True):
+    file = io.BytesIO()
+    sheet = RowWriter(file, "json")
+    for row in rows:
+        sheet.write(row)
+    if is_complete:
+        sheet.complete()
+    sheet.end()
+    return file.getvalue()
+
+
+@pytest.mark.parametrize("count", [0, 1, 2])
+def test_the_format_json_is_one_document_that_can_be_imported(count):
+    rows = [Row(b"a", b"1\n", 5), Row(b"\xff", b"", collection=b"c")][:count]
+
+    assert len(json.loads(as_json(rows))) == count
+    assert read(as_json(rows)) == rows
+
+
+def test_a_json_export_that_was_cut_short_cannot_pass_for_a_complete_one():
+    with pytest.raises(BadLine):
+        read(as_json([Row(b"a", b"1")], is_complete=False))

@@ -81,18 +81,19 @@ async def imported(keyspace, rows):
     return tally
 
 
-def export(keyspace, separator):
+def export(keyspace, kind):
     file = io.BytesIO()
-    sheet = RowWriter(file, separator, has_typed_keys=True)
+    sheet = RowWriter(file, kind, has_typed_keys=True)
     typed = (each for each in typed_reads.listed_keys(keyspace, b"", 60) if each[1])
     for row in typed_reads.member_rows(keyspace, typed, 60):
         sheet.write(row)
+    sheet.complete()
     sheet.end()
     return file.getvalue()
 
 
-@pytest.mark.parametrize("separator", [None, ","])
-def test_importing_an_export_twice_gives_exactly_the_exported_keys(monkeypatch, separator):
+@pytest.mark.parametrize("kind", ["jsonl", "json", "csv"])
+def test_importing_an_export_twice_gives_exactly_the_exported_keys(monkeypatch, kind):
     monkeypatch.setattr(typed_reads, "_PAGE_MEMBERS", 4)
     monkeypatch.setattr(typed_reads, "_LIST_PAGE_ITEMS", 9)
     monkeypatch.setattr(typed_writes, "_BATCH_MEMBERS", 7)
@@ -104,7 +105,7 @@ def test_importing_an_export_twice_gives_exactly_the_exported_keys(monkeypatch, 
             await site.run_steps(sleep(0.003))
             keyspace = Blocking(site, Keyspace(talk))
             source["contents"] = await asyncio.to_thread(typed_data.contents, keyspace)
-            source["file"] = await asyncio.to_thread(export, keyspace, separator)
+            source["file"] = await asyncio.to_thread(export, keyspace, kind)
 
     async def import_twice(site):
         async with talking(site) as talk:
