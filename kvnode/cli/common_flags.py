@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvnode.cli.argument_types import Parser, cluster_url, integer, key, seconds
+from kvnode.cli.argument_types import Parser, cluster_url, integer, key, path, seconds
 
 DEFAULT_DATA = Path(".kvnode")
 NODES_MAX = 200
@@ -23,7 +23,7 @@ class DefaultText(str):
 def local(parser: Parser) -> None:
     """Add --data, which selects a cluster on this machine."""
     parser.add_argument(
-        "--data", type=Path, default=DEFAULT_DATA, metavar="DIR",
+        "--data", type=path, default=DEFAULT_DATA, metavar="DIR",
         help="the directory of a cluster on this machine (default: %(default)s)",
     )  # fmt: skip
 
@@ -37,7 +37,7 @@ def cluster(parser: Parser) -> None:
             "reachable node is enough (default without --data: KVNODE_URL)",
     )  # fmt: skip
     parser.add_argument(
-        "--certs", type=Path, metavar="DIR",
+        "--certs", type=path, metavar="DIR",
         help="the directory of TLS certificates (default: those in --data, or KVNODE_CERTS)",
     )  # fmt: skip
     parser.add_argument(

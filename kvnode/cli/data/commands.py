@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import argparse
-from pathlib import Path
 
 from kvnode.cli import common_flags as flags
 from kvnode.cli.argument_types import (
     Parser,
     integer,
     key,
+    path,
     prefix,
     seconds_or_never,
 )
@@ -152,7 +152,7 @@ def _files(parser: Parser) -> None:
     flags.cluster(parser)
     flags.keyspace(parser)
     flags.timeout(parser, 30.0)
-    parser.add_argument("folder", type=Path, metavar="DIR", help="a directory of files")
+    parser.add_argument("folder", type=path, metavar="DIR", help="a directory of files")
     parser.add_argument(
         "--prefix", type=key, default=b"", metavar="P", help="prepend this to each file's key"
     )
@@ -196,7 +196,9 @@ def _range(parser: Parser) -> None:
     flags.timeout(parser, 30.0)
     flags.consistency(parser)
     flags.quorum(parser, "r", "answer")
-    parser.add_argument("collection", type=key, metavar="COLLECTION", help="the collection's name")
+    parser.add_argument(
+        "collection", type=key, metavar="NAME", help="a collection, or a typed key such as a hash"
+    )
     parser.add_argument(
         "start", type=key, nargs="?", metavar="START", help="the start key, inclusive"
     )
@@ -265,7 +267,9 @@ def _inspect(parser: Parser) -> None:
 
 
 COMMANDS = {
-    "get": Command("Print a key's value.", "data.requests:get", _get),
+    "get": Command(
+        "Print a key's value, or the members of a typed key.", "data.requests:get", _get
+    ),
     "put": Command("Store a value under a key.", "data.requests:put", _put),
     "delete": Command("Delete a key.", "data.requests:delete", _delete),
     "incr": Command("Add to a counter and print its new value.", "data.counters:incr", _incr),
@@ -278,7 +282,7 @@ COMMANDS = {
     "count": Command("Count keys.", "data.listing:count", _count),
     "collections": Command("List collections.", "data.listing:collections", _collections),
     "range": Command(
-        "Print keys and values of a collection, in order.", "data.ranges:show", _range
+        "Print a collection in key order, or a typed key.", "data.ranges:show", _range
     ),
     "conflicts": Command(
         "List keys with concurrent versions.", "data.conflicts:conflicts", _conflicts

@@ -9,14 +9,13 @@ from __future__ import annotations
 
 import sys
 import time
-from typing import cast
 
 import kvclient
 from kvclient._calls.scan_iterators import Listing
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.data import notes
-from kvnode.cli.data.requests import opened
+from kvnode.cli.data.requests import opened_keyspace, place_in
 from kvnode.cli.errors import INTERRUPTED, CommandError, UsageError
 from kvnode.cli.progress import progress
 from kvproto.text.formatting import printable
@@ -32,9 +31,9 @@ def keys(arguments: Arguments) -> int:
     """Print the keys that begin with a prefix."""
     if arguments.types and arguments.collection is not None:
         raise UsageError("--types cannot be combined with --in: an entry always holds a value")
-    with opened(arguments) as place:
-        began = time.monotonic()
-        scan = cast("kvclient.Keyspace", place).key_types if arguments.types else place.keys
+    with opened_keyspace(arguments) as keyspace:
+        place, began = place_in(keyspace, arguments), time.monotonic()
+        scan = keyspace.key_types if arguments.types else place.keys
         listing = scan(
             prefix=arguments.prefix,
             cursor=arguments.cursor,
@@ -43,14 +42,14 @@ def keys(arguments: Arguments) -> int:
         )
         printed = _print_all(listing, "key", arguments)
         if arguments.cursor is None and printed != arguments.limit:
-            _add_notes(place, arguments, printed, time.monotonic() - began)
+            _add_notes(keyspace, arguments, printed, time.monotonic() - began)
     return 0
 
 
 def collections(arguments: Arguments) -> int:
     """Print the names of the non-empty collections that begin with a prefix."""
-    with opened(arguments) as place:
-        listing = cast("kvclient.Keyspace", place).collections(
+    with opened_keyspace(arguments) as keyspace:
+        listing = keyspace.collections(
             arguments.prefix, cursor=arguments.cursor, r=arguments.r, timeout=arguments.timeout
         )
         _print_all(listing, "collection", arguments)
@@ -86,20 +85,22 @@ def _print_all(
 
 
 def _add_notes(
-    place: kvclient.Keyspace | kvclient.Collection, arguments: Arguments, found: int, took_s: float
+    keyspace: kvclient.Keyspace, arguments: Arguments, found: int, took_s: float
 ) -> None:
     interrupts.set_outcome("the output is complete")
     if arguments.collection is None:
-        notes.after_scan(cast("kvclient.Keyspace", place), arguments, found=found, took_s=took_s)
+        notes.after_scan(keyspace, arguments, found=found, took_s=took_s)
+    elif not found:
+        notes.after_missing_entries(keyspace, arguments)
 
 
 def count(arguments: Arguments) -> int:
     """Print how many keys begin with a prefix."""
-    with opened(arguments) as place:
-        began = time.monotonic()
+    with opened_keyspace(arguments) as keyspace:
+        place, began = place_in(keyspace, arguments), time.monotonic()
         total = _count(place, arguments)
         print(total, flush=True)
-        _add_notes(place, arguments, total, time.monotonic() - began)
+        _add_notes(keyspace, arguments, total, time.monotonic() - began)
     return 0
 
 

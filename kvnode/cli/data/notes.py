@@ -13,9 +13,11 @@ import shlex
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 
 import kvclient
 from kvnode.cli.arguments import Arguments, command_line
+from kvnode.cli.data.members import type_of
 from kvproto.text.formatting import printable
 
 SEARCH_S = 0.3
@@ -71,6 +73,15 @@ def after_missing_key(keyspace: kvclient.Keyspace, arguments: Arguments) -> None
         name = _quoted(arguments.key)
         prints = _command(f"range {name}", arguments)
         _note(f"there is a collection named {name}: `{prints}` prints its entries")
+
+
+def after_missing_entries(keyspace: kvclient.Keyspace, arguments: Arguments) -> None:
+    """Point out that --in has named a typed key, in which it finds nothing."""
+    with suppress(kvclient.KVError):
+        if key_type := type_of(keyspace, arguments.collection, timeout=SEARCH_IF_EMPTY_S):
+            name = _quoted(arguments.collection)
+            prints = _command(f"get {name}", arguments)
+            _note(f"--in does not read the {key_type.label} {name}: `{prints}` prints its members")
 
 
 def _first(listing: Callable[[], Iterator[bytes]], limit_s: float) -> bytes | None:

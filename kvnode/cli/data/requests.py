@@ -13,65 +13,67 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import BinaryIO, cast
+from typing import BinaryIO
 
 import kvclient
+from kvclient._calls.validation import VALUE_LIMIT
+from kvclient.bounds import VALUE_BYTES
 from kvnode.cli import interrupts, terminal
+from kvnode.cli.argument_types import file_name
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
-from kvnode.cli.data import conditional, notes
+from kvnode.cli.data import conditional, members, notes
 from kvnode.cli.data.resolution import VOTES_NOTE, shown_outcomes, shown_rule
 from kvnode.cli.errors import CONDITION_FAILED, FAILED, CommandError, UsageError
 from kvnode.reports.sibling_outcomes import resolve_of
 from kvproto.text.formatting import printable
 from kvproto.text.habits import TTL_LIKE_TIMEOUT_S, wildcard_position
 
-_INPUT_MAX = 64 * 1024 * 1024
-"""The maximum number of bytes read for a value, so that a source such as @/dev/zero cannot exhaust
-memory.
-"""
-
 
 def get(arguments: Arguments) -> int:
-    """Print a key's value, or with --explain the responses of its replicas."""
+    """Print a key's value or members, or with --explain the responses of its replicas."""
     conditional.check_get(arguments)
-    how = {"r": arguments.r, "timeout": arguments.timeout}
-    with opened(arguments) as keys, _explaining_typed_keys():
-        if arguments.latest:
-            if conditional.get_latest(keys, arguments):
-                return 0
-            _not_found(keys, arguments)
-            return CONDITION_FAILED
-        if arguments.explain:
-            return _explain(keys.get_record(arguments.key, explain=True, **how))
+    with opened_keyspace(arguments) as keyspace:
         try:
-            pieces = keys.get_pieces(arguments.key, **how)
-        # Printing only one sibling would hide the others.
-        except kvclient.MultipleValues as several:
-            raise CommandError(
-                f"{len(several.values)} concurrent values: this keyspace keeps siblings for "
-                "the application to merge; `kvnode get --explain` shows them"
-            ) from several
-        if pieces is None:
-            return _not_found(keys, arguments)
-        terminal.show_value(pieces)
+            return _get_value(keyspace, arguments)
+        except kvclient.WrongType:
+            if (key_type := members.type_of(keyspace, arguments.key)) is None:
+                raise
+        plain = {"--latest": arguments.latest, "--explain": arguments.explain, "--r": arguments.r}
+        members.refuse(arguments.key, key_type, plain)
+        members.show(keyspace, arguments.key, key_type)
     return 0
 
 
-@contextmanager
-def _explaining_typed_keys() -> Iterator[None]:
-    """Add to the error for a typed key, which names the type, how to read such a key."""
+def _get_value(keyspace: kvclient.Keyspace, arguments: Arguments) -> int:
+    keys, how = place_in(keyspace, arguments), {"r": arguments.r, "timeout": arguments.timeout}
+    if arguments.latest:
+        if conditional.get_latest(keys, arguments):
+            return 0
+        _not_found(keyspace, arguments)
+        return CONDITION_FAILED
+    if arguments.explain:
+        return _explain(keys.get_record(arguments.key, explain=True, **how))
     try:
-        yield
-    except kvclient.WrongType as error:
-        advice = "read it with a Redis client, or print it with `kvnode export KEY`"
-        raise CommandError(f"{error}; {advice}") from error
+        pieces = keys.get_pieces(arguments.key, **how)
+    # Printing only one sibling would hide the others.
+    except kvclient.MultipleValues as several:
+        raise CommandError(
+            f"{len(several.values)} concurrent values: this keyspace keeps siblings for "
+            "the application to merge; `kvnode get --explain` shows them"
+        ) from several
+    if pieces is None:
+        return _not_found(keyspace, arguments)
+    terminal.show_value(pieces)
+    return 0
 
 
-def _not_found(keys: conditional.Keys, arguments: Arguments) -> int:
+def _not_found(keyspace: kvclient.Keyspace, arguments: Arguments) -> int:
     print(f"kvnode: key '{printable(arguments.key)}' not found", file=sys.stderr)
     if arguments.collection is None:
-        notes.after_missing_key(cast("kvclient.Keyspace", keys), arguments)
+        notes.after_missing_key(keyspace, arguments)
+    else:
+        notes.after_missing_entries(keyspace, arguments)
     return FAILED
 
 
@@ -143,7 +145,19 @@ def expect_write(subject: str) -> None:
 
 @contextmanager
 def opened(arguments: Arguments) -> Iterator[kvclient.Keyspace | kvclient.Collection]:
-    """Open the keyspace of --keyspace, or the collection of --in.
+    """Open the keyspace of --keyspace, or the collection of --in."""
+    with opened_keyspace(arguments) as keyspace:
+        yield place_in(keyspace, arguments)
+
+
+def place_in(keyspace: kvclient.Keyspace, arguments: Arguments) -> conditional.Keys:
+    """Return the collection of --in, or else the keyspace itself."""
+    return keyspace if arguments.collection is None else keyspace.collection(arguments.collection)
+
+
+@contextmanager
+def opened_keyspace(arguments: Arguments) -> Iterator[kvclient.Keyspace]:
+    """Open the keyspace of --keyspace.
 
     Raises:
         CommandError: No node accepts connections.
@@ -156,9 +170,7 @@ def opened(arguments: Arguments) -> Iterator[kvclient.Keyspace | kvclient.Collec
         **target.region_options(arguments),
     ) as client:
         target.check_cluster(client.topology.cluster_id, arguments)
-        keyspace = client.keyspace(arguments.keyspace)
-        collection = arguments.collection
-        yield keyspace if collection is None else keyspace.collection(collection)
+        yield client.keyspace(arguments.keyspace)
 
 
 def _value(word: str, *, is_raw: bool) -> bytes:
@@ -171,7 +183,7 @@ def _value(word: str, *, is_raw: bool) -> bytes:
     if not word.startswith("@"):
         return os.fsencode(word)
     try:
-        with open(word[1:], "rb") as file:  # noqa: PTH123 (Path would normalise the name)
+        with open(file_name(word[1:]), "rb") as file:  # noqa: PTH123 (Path would normalise the name)
             return _limited(file, word[1:])
     except FileNotFoundError:
         text = f"file not found: {word[1:]}; pass --raw to use {word} literally"
@@ -179,10 +191,10 @@ def _value(word: str, *, is_raw: bool) -> bytes:
 
 
 def _limited(source: BinaryIO, name: str) -> bytes:
-    value = source.read(_INPUT_MAX + 1)
-    if len(value) > _INPUT_MAX:
-        limit = terminal.size(_INPUT_MAX)
-        raise CommandError(f"{name} is larger than {limit}: `kvnode load` stores large files")
+    """Read a value. A source such as @/dev/zero must not exhaust memory."""
+    value = source.read(VALUE_BYTES + 1)
+    if len(value) > VALUE_BYTES:
+        raise CommandError(f"{name} is too large: {VALUE_LIMIT}; `kvnode load` stores large files")
     return value
 
 

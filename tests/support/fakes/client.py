@@ -53,6 +53,9 @@ class FakeClient:
     def keys(self, **how: Any) -> Iterator[bytes]:
         return iter(())
 
+    def run_commands(self, commands: list[tuple[Any, ...]], **how: object) -> list[Any]:
+        return [b"none" for _ in commands]  # The reply to TYPE.
+
     def get_record(self, key: bytes, **how: object) -> kvclient.Record | None:
         self.asked.append((key, how))
         if self.error:

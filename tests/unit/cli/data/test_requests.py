@@ -12,6 +12,7 @@ import kvclient
 from kvnode.cli.cluster import target
 from kvnode.cli.data import requests
 from kvnode.core.ring.topology import Resolve
+from kvnode.core.settings import Limits
 from kvnode.core.versions.resolve import decide
 from tests.support.fakes.client import SEEDS, STAMP, FakeClient
 from tests.unit.cli.builders import OnTerminal, Run
@@ -113,11 +114,11 @@ def test_put_raw_stores_the_argument_literally(run: Run, fake: FakeClient) -> No
 def test_an_endless_file_is_refused(
     run: Run, fake: FakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(requests, "_INPUT_MAX", 1000)
+    monkeypatch.setattr(requests, "VALUE_BYTES", 1000)
     status, _, output = run("put", "k", "@/dev/zero", *SEEDS)
-    assert (status, output) == (
-        1, "kvnode: /dev/zero is larger than 1.0 kB: `kvnode load` stores large files\n",
-    )  # fmt: skip
+    assert status == 1
+    assert f"{Limits().value_bytes:,}" in output
+    assert "`kvnode load`" in output
 
 
 def test_client_errors_are_printed_unchanged(run: Run, fake: FakeClient) -> None:
