@@ -134,7 +134,7 @@ def _in_redis(redis: Connection, call: str, names: dict[str, Any]) -> Callable[[
 
 
 def _in_cli(seeds: str, call: str, names: dict[str, Any]) -> Callable[[], object]:
-    words = [sys.executable, "-m", "kvnode", *_words(call, names), "--seeds", seeds]
+    words = [Path(sys.executable).with_name("kvnode"), *_words(call, names), "--seeds", seeds]
 
     def run() -> None:
         if (ended := subprocess.run(words, capture_output=True, check=False)).returncode:

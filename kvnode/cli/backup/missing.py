@@ -39,6 +39,7 @@ from kvnode.core.versions.saved import is_saved_header, packed, saved_contents
 from kvproto import kv_pb2
 from kvproto.formats.mergeable import is_mergeable
 from kvproto.formats.parts import MANIFEST_MARK, Card, Manifest, is_part_key
+from kvproto.formats.reserved import RESTORE_MARKER_KEY
 from kvproto.text.formatting import printable
 
 
@@ -137,6 +138,9 @@ async def _restore_keyspaces(
                     await restorer.restore_lost_members()
         if not (arguments.dry_run or arguments.prefix or counts.incomplete):
             names = [name for _, name in spaces]
+            for store in (db.keyspace(name).stored() for name in names):
+                if await store.get(RESTORE_MARKER_KEY):  # This has completed an earlier restore.
+                    await store.delete(RESTORE_MARKER_KEY)
             counts.has_loss = not await end_losses(db.topology, statuses, names, snapshot)
 
 

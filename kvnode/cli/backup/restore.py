@@ -32,12 +32,7 @@ from kvnode.cli.backup.conflict_log import decode_conflict
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot
 from kvnode.cli.backup.losses import end_losses
 from kvnode.cli.backup.missing import restore_missing
-from kvnode.cli.backup.resume import (
-    ForeignData,
-    ResumePoint,
-    find_resume_point,
-    rounds_of,
-)
+from kvnode.cli.backup.resume import ForeignData, ResumePoint, find_resume_point, rounds_of
 from kvnode.cli.backup.segments import count_keys, keys_of
 from kvnode.cli.backup.used_parts import is_unused_part, used_cards
 from kvnode.cli.backup.value_limit import check_value_limit

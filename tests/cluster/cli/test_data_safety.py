@@ -101,7 +101,8 @@ def test_a_backup_does_not_reuse_an_emptied_file(db, name, run, tmp_path):
     assert "0 damaged" in run("backup", tmp_path, "--verify")
 
 
-def test_only_an_unfinished_restore_is_resumed(db, name, run, tmp_path, monkeypatch):
+@pytest.mark.parametrize("completes", [[], ["--missing"]], ids=["resumed", "missing"])
+def test_only_an_unfinished_restore_is_resumed(db, name, run, tmp_path, monkeypatch, completes):
     db.alter_keyspace(name, resolve="siblings")
     db.keyspace(name).put_many({"a": b"1", "b": b"2"})
     run("backup", tmp_path, "--keyspace", name)
@@ -120,7 +121,7 @@ def test_only_an_unfinished_restore_is_resumed(db, name, run, tmp_path, monkeypa
     assert b"restore" not in b"".join(
         BackupFolder(tmp_path / "half").read(one.name) for one in segments(tmp_path / "half")
     )
-    assert "restored 2 keys" in run(*words)
+    run(*words, *completes)
     assert sorted(db.keyspace(copy).keys()) == [b"a", b"b"]
 
     # A finished restore of fewer keys leaves the same as deletes whose tombstones are gone.
