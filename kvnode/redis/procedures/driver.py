@@ -117,7 +117,7 @@ class Driver:
         self._latch_waits = LatchWaits(self._wake)
         self._woken: list[Run] = []
         """The runs whose wait for latches has ended. They continue before the batches start."""
-        self._is_scheduled = False
+        self._is_scheduled = self._is_closed = False
         self._tasks: set[asyncio.Future[Any]] = set()
         self.running = 0
         """The number of generators that have not returned."""
@@ -129,7 +129,8 @@ class Driver:
         return run
 
     def close(self) -> None:
-        """Abandon the commands that wait for a coroutine, because the node stops."""
+        """Abandon the commands that wait for a coroutine, now or later, because the node stops."""
+        self._is_closed = True
         for task in self._tasks:
             task.cancel()
 
@@ -256,18 +257,25 @@ class Driver:
         return True
 
     def _await(self, run: Run, work: Coroutine[Any, Any, Any]) -> None:
+        if self._is_closed:  # The event loop may end before it could cancel another task.
+            work.close()
+            self._abandon(run)
+            return
         context = Context()
         context.run(CALLER.set, run.caller.principal)
         task = self._loop.create_task(work, context=context)
         self._tasks.add(task)
         task.add_done_callback(partial(self._on_awaited, run))
 
+    def _abandon(self, run: Run) -> None:
+        self.running -= 1
+        run.steps.close()
+
     def _on_awaited(self, run: Run, task: asyncio.Future[Any]) -> None:
         self._tasks.discard(task)
         try:
             if task.cancelled():
-                self.running -= 1
-                run.steps.close()
+                self._abandon(run)
             elif (error := task.exception()) is not None:
                 self._resume(run, run.steps.throw, error)
             else:

@@ -146,8 +146,7 @@ class RedisSite(Site):
         return self
 
     async def __aexit__(self, error: object, *_: object) -> None:
-        self.redis.host.workers.close()
-        self.redis.expiries.close()
+        self.redis.close()
         self.pump.close()
         assert error or self.alarms == [], self.alarms
 

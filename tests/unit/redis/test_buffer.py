@@ -259,6 +259,8 @@ async def test_messages_follow_the_commit_and_a_stopped_script_sends_none(site):
 @pytest.mark.parametrize("keys", [["k"], ["k", "other"]])
 async def test_a_long_script_whose_client_has_gone_stores_nothing(site, monkeypatch, keys):
     monkeypatch.setattr(runs, "LONG_SCRIPT_MS", 0)
+    # On a slow machine, the client would count as having given up, which is another error.
+    monkeypatch.setattr("kvnode.redis.server.connection._WAITS_S", 3_600)
     caller = site.connect()
 
     async def leave():

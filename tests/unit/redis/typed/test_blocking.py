@@ -98,6 +98,19 @@ async def test_an_item_without_an_announcement_is_found_by_the_regular_attempt(
     assert await first.receive() == b"quiet"
 
 
+async def test_a_stopping_node_leaves_no_task_of_a_command_that_was_just_woken(site, queue):
+    before = asyncio.all_tasks()
+    await blocked(site)
+    (pause,) = asyncio.all_tasks() - before
+    push(site, queue)
+    while not pause.done():
+        await asyncio.sleep(0)
+    site.redis.close()
+    for _ in range(20):
+        await asyncio.sleep(0)
+    assert asyncio.all_tasks() <= before
+
+
 async def test_transient_errors_are_retried_and_reported_only_at_the_timeout(site, queue):
     redis = site.connect()
     queue.items += [CommandError("a", "NOREPLICAS"), CommandError("b", "TRYAGAIN"), b"item"]
