@@ -4,7 +4,7 @@ It also copies the cost per job of each job library to the table in the Redis re
 
 Invariants:
 - Each figure is one unchanged cell of the page, and its row links to that cell's section.
-- Each of the README's tables has at most eight rows, and keeps those in which kvnode is behind.
+- Each of the README's tables has at most nine rows, and keeps those in which kvnode is behind.
 - A comparison is left out unless one section has measured both stores.
 """
 
@@ -49,9 +49,12 @@ def _load(workload: str, in_flight: int, size: int = 100) -> dict[str, str]:
     return {"workload": workload, "in flight": f"{in_flight:,}", "bytes": f"{size:,}"}
 
 
+_BLOCKING_ROWS = tuple(
+    _Headline(call, count, "blocking", "calls/s", {"call": call, "processes": count})
+    for call in ("put", "get", "modify")
+    for count in ("1", "8", "32")
+)
 _ETCD_ROWS = (
-    _Headline("median latency of a get, ms", _PYTHON, "synced", "p50 ms", _load("get", 1)),
-    _Headline("median latency of a put, ms", _PYTHON, "synced", "p50 ms", _load("put", 1)),
     _Headline("median latency of a put, ms", _NATIVE, "own", "p50 ms", _load("put", 1)),
     _Headline("puts per second, 1,024 at a time", _NATIVE, "own", "ops/s", _load("put", 1024)),
     # kvnode is furthest behind etcd at this size.
@@ -76,10 +79,12 @@ _SHOP_ROWS = (
     _shop("median latency of a request, ms", "p50 ms", callers="8 processes"),
     _shop("slowest request when a node is killed, ms", "slowest ms", "kill"),
     _shop("failed pushes when a node is killed", "failed pushes", "kill"),
-    _shop("failed pushes when a node is frozen", "failed pushes", "freeze"),
     _shop("jobs queued twice when a node is frozen", "doubled", "freeze"),
 )
 _RULE = "|---|---|---:|---:|\n"
+_BLOCKING = _Comparison(
+    f"| calls per second | processes | kvnode | etcd |\n{_RULE}", ("kvnode", "etcd"), _BLOCKING_ROWS
+)
 _ETCD = _Comparison(
     f"| measurement | load generator | kvnode | etcd |\n{_RULE}", ("kvnode", "etcd"), _ETCD_ROWS
 )
@@ -96,7 +101,7 @@ def updated_readme(text: str, page: str) -> str:
     Raises:
         BenchError: The README lacks one of the tables.
     """
-    for head, stores, headlines in (_ETCD, _SHOP):
+    for head, stores, headlines in (_BLOCKING, _ETCD, _SHOP):
         rows = "".join(row for headline in headlines for row in _rows(headline, stores, page))
         text, found = re.subn(re.escape(head) + r"(\|.*\n)*", head + rows, text)
         if not found:

@@ -24,7 +24,6 @@ import pytest
 from kvnode.cli.cluster.local import LocalCluster
 from tests.support.examples import examples, file_name, stated_values, with_ports
 from tests.support.processes.nodes import free_base, without_progress
-from tests.support.scale import is_soak
 
 pytestmark = pytest.mark.slow
 
@@ -100,14 +99,7 @@ def clone(tmp_path: Path, base: int) -> Path:
 
 
 def adapted(text: str, base: int) -> str:
-    """Return the text with the nodes' default ports replaced by free ones.
-
-    Outside a soak run, the copy of Python's standard library skips its largest parts, such as
-    its tests and its binary libraries.
-    """
-    if not is_soak():
-        skipped = "'config-*', '*test', '*.so', '*.whl', 'idlelib', 'lib2to3', 'encodings'"
-        text = text.replace("'__pycache__'", f"'__pycache__', {skipped}")
+    """Return the text with the nodes' default ports replaced by free ones."""
     text = text.replace("redis-cli ", "redis-cli --no-raw ")  # as on a terminal
     return with_ports(text, base)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from bench import page, rates, starting
+from bench import blocking, every_call, page, rates, starting
 from bench.__main__ import main
 from kvnode.bench.machine import ROOT
 
@@ -51,6 +51,24 @@ def test_rates_command_measures_every_case_on_real_clusters(tmp_path: Path) -> N
     assert [row["name"] for row in document["rows"]] == [*rates.CASES]
     assert all(row["old"] > 0 < row["new"] for row in document["rows"])
     assert "| incr | 128 in flight |" in page.render([("rates.json", document)])[0]
+
+
+def test_blocking_command_compares_every_call_with_a_baseline(tmp_path: Path) -> None:
+    kept = tmp_path / "blocking.json"
+    words = ["--processes", "2", "--keys", "4", "--seconds", "0.02", "--rounds", "1", "--no-etcd"]
+    assert main(["blocking", *words, "--baseline", str(ROOT), "--json", str(kept)]) == 0
+    _, *rows = blocking.table(json.loads(kept.read_text()))
+    assert [row[0] for row in rows] == ["put", "put", "get", "get", "modify", "modify"]
+    assert all(float(row[6]) > 0 for row in rows if row[2] != "kvnode")
+
+
+@pytest.mark.long
+def test_every_call_command_runs_each_listed_call(tmp_path: Path) -> None:
+    kept = tmp_path / "every-call.json"
+    assert main(["every-call", "--members", "7", "--rounds", "1", "--json", str(kept)]) == 0
+    document = json.loads(kept.read_text())
+    assert len(document["rows"]) == len([*every_call.listed("")])
+    assert document["rows"][0]["call"] in page.render([(kept.name, document)])[0]
 
 
 def test_start_command_prints_and_saves_its_results(

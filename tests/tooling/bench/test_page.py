@@ -169,9 +169,9 @@ def test_readme_leaves_out_a_comparison_that_lacks_one_of_the_stores() -> None:
             "rows": [dict(zip(("store", "sickness", "failed"), row, strict=True)) for row in rows],
         }  # fmt: skip
         text, _ = page.render([("sick.json.gz", document)])
-        readme = f"{headlines._SHOP.head}\n{headlines._ETCD.head}"
+        readme = f"{headlines._BLOCKING.head}\n{headlines._SHOP.head}\n{headlines._ETCD.head}"
         lines = headlines.updated_readme(readme, text).splitlines()
-        return [line.strip(" |").split(" | ")[2:] for line in lines[5:]]
+        return [line.strip(" |").split(" | ")[2:] for line in lines[8:]]
 
     rows = [("kvnode", "frozen", 0), ("kvnode", "stalled_syncs", 1), ("etcd", "stalled_syncs", 928)]
     assert table(*rows) == []
