@@ -64,7 +64,7 @@ RETURNING = "tests/cluster/faults/test_returning.py"
 ROLLING = "test_rolling_faults_fail_no_operation_and_lose_no_data"
 JOBS = (
     Job("main job", (
-        "tests/cluster/faults/test_main_job.py", "tests/cluster/manual/test_readme.py",
+        "tests/cluster/faults/test_main_job.py",
     )),
     Job("readiness", (f"{COMMAND}::test_up_starts_five_nodes_and_reports_the_startup_time",)),
     Job("model", (

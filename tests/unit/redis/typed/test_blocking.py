@@ -103,8 +103,8 @@ async def test_a_stopping_node_leaves_no_task_of_a_command_that_was_just_woken(s
     await blocked(site)
     (pause,) = asyncio.all_tasks() - before
     push(site, queue)
-    while not pause.done():
-        await asyncio.sleep(0)
+    await asyncio.sleep(0)
+    assert pause.done()
     site.redis.close()
     for _ in range(20):
         await asyncio.sleep(0)
