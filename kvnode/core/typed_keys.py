@@ -23,6 +23,8 @@ CLAIM_MARK: Final = b"\0\1"
 """The start of a claim, which replaces an item of a list while a command takes that item."""
 CLAIM_HEAD: Final = struct.Struct("<12sQQHB")
 """The fields that follow `CLAIM_MARK`. kvnode.redis.state.list_entries describes them."""
+RETURNING: Final = bytes(12)
+"""The command id of a claim whose item is being requeued."""
 
 
 class KeyType(IntEnum):

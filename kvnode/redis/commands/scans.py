@@ -34,8 +34,6 @@ from kvnode.redis.values.cursors import (
     cursor_of,
     scan_options,
 )
-from kvnode.redis.values.headers import find_keys
-from kvnode.redis.values.latching import between_commands
 from kvnode.runtime.clients.requests import Request, ScanRequest, ScanResult
 from kvnode.runtime.clock import now_us
 
@@ -83,21 +81,10 @@ class _Listing:
         """Return the next keys, each after its position. They may be few or none."""
         if (page := (yield from self._next_page(limit))) is None:
             return []
-        rows = {
-            key: row
-            for key, row in zip(page.keys, page.rows, strict=True)
-            if key.startswith(self._prefixes) and self._type in (None, TYPE_NAMES[row.key_type])
-        }
-        typed = [key for key, row in rows.items() if row.key_type is not None]
-        existing = yield from find_keys(self._session, typed)
-        if empty := [key for key in typed if key not in existing]:
-            # A command that replaces a key may have yet to write its members.
-            again = find_keys(self._session, empty)
-            existing |= yield from between_commands(self._session, empty, again)
         return [
             (int.from_bytes(row.key[:8]) >> _SHIFT, key)
-            for key, row in rows.items()
-            if row.key_type is None or key in existing
+            for key, row in zip(page.keys, page.rows, strict=True)
+            if key.startswith(self._prefixes) and self._type in (None, TYPE_NAMES[row.key_type])
         ]
 
     def _next_page(self, limit: int) -> Steps[ScanResult | None]:

@@ -18,7 +18,7 @@ from __future__ import annotations
 from random import Random
 from typing import Final, NamedTuple
 
-from kvnode.core.typed_keys import CLAIM_HEAD, CLAIM_MARK, KeyType
+from kvnode.core.typed_keys import CLAIM_HEAD, CLAIM_MARK, RETURNING, KeyType
 from kvproto.policy.command_retries import CALL_ID_BYTES
 
 FIRST: Final = KeyType.LIST.letter
@@ -28,8 +28,6 @@ LAST: Final = bytes((KeyType.LIST + 1,))
 POSITION_END: Final = 1 << 62
 """A client's position is below this, which leaves room for the ones that follow it."""
 COMMAND_ID_BYTES = 12
-RETURNING: Final = bytes(COMMAND_ID_BYTES)
-"""The command id of a claim whose item is being requeued."""
 CLAIM_BYTES = 64
 """A claim is at most this much larger than its item, not counting the key that it moves to."""
 _UNIQUE_BYTES = 6

@@ -31,7 +31,6 @@ from typing import Any, Final, TypeVar
 
 from kvnode.core.base.moment import PRESENT
 from kvnode.core.messages.events import ErrorCode, Failure, GetResult, Outcome
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.quorums import majority
 from kvnode.core.ring.topology import Consistency
 from kvnode.core.writes.join import Join
@@ -625,8 +624,7 @@ def keep_order(session: Session, key: bytes) -> None:
 
 def is_upgraded(host: Host) -> bool:
     """Return whether no member runs 0.8.0, which relies on stored locks and on Paxos."""
-    members = host.node.topology.members
-    return not host.node.peer_levels.lacking(FeatureLevel.BUFFERED_RUNS, members)
+    return host.node.is_upgraded()
 
 
 def uncertain(error: CommandError) -> CommandError:

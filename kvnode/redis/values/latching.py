@@ -20,7 +20,6 @@ from kvnode.core.base.leaf_match import PREFIX_SHIFT
 from kvnode.core.messages.events import ErrorCode
 from kvnode.core.requests.latches.requester import Hold, Protection, Wanted
 from kvnode.core.requests.latches.table import EXCLUSIVE, READING, Modes
-from kvnode.core.requests.scan.latched_reads import NESTED_WAIT_MS
 from kvnode.core.ring.topology import Consistency
 from kvnode.redis.procedures.steps import LatchWait, Steps, sleep
 from kvnode.redis.protocol.replies import CommandError
@@ -257,25 +256,6 @@ def without_latches(session: Session, pause: Steps[T]) -> Steps[T]:
     wanted = _suspend_if_alone(session)
     result = yield from pause
     yield from take_latches(session, wanted)
-    return result
-
-
-def between_commands(session: Session, keys: Iterable[bytes], read: Steps[T]) -> Steps[T]:
-    """Run a scan's read under the keys' latches, or raise CommandError if they stay busy."""
-    latches, held = session.host.node.latches, session.latches.names
-    names = (token(session.keyspace, key) for key in keys)
-    modes = {name: READING for name in names if name not in held}
-    hold = latches.acquire({session.keyspace: modes}, overtakes=bool(held))
-    try:
-        if not hold.is_granted:
-            yield LatchWait(hold, NESTED_WAIT_MS if held else session.host.limits.timeout_ms // 2)
-        if not hold.is_granted:
-            raise NotBegun
-        result = yield from read
-    except Exception:  # A `finally` would also run when a stopped node's commands are discarded.
-        latches.release(hold)
-        raise
-    latches.release(hold)
     return result
 
 

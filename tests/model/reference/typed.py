@@ -77,5 +77,6 @@ def check_estimate(key: bytes, expected: Members | None, count: int) -> None:
 
 
 def listing_bounds(key: TypedKey, since: float) -> tuple[int, int]:
-    """Return how often a listing may show a key. An emptied key may be shown for a while."""
-    return int(bool(key.as_of(since))), 1
+    """Return how often a listing may show a key."""
+    contents = key.as_of(since)
+    return (0, 1) if contents is None else (int(bool(contents)), int(bool(contents)))

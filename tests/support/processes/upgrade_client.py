@@ -404,7 +404,7 @@ def exercise(db, prefix):
         db.collection(prefix).put(name, b"v")
     db.hash("total").incr("f", 0.25)
     listed = [key.decode() for key in db.keys(prefix)]
-    kept = [key for key in listed if key[-1] not in "lsz"]  # A scan can return an emptied key.
+    kept = [key for key in listed if key[-1] not in "lsz"]  # 0.8.0 lists an emptied key.
     assert sorted(kept) == [name + each for name in names for each in "hmnpv"], listed
     assert [key.decode() for key, _ in db.collection(prefix).range()] == names
     assert prefix.encode() in [*db.collections()]

@@ -3,7 +3,8 @@
 A page is built from parts, each a key range within one partition. One replica returns a part's keys
 in full, and r - 1 others either confirm them with a digest or return their own keys. A key on which
 the replicas differ is read individually with a quorum read. The page continues with further parts
-until it is full or its time is up.
+until it is full or its time is up. A typed key is listed only if it has a member
+(kvnode.core.requests.scan.member_probes).
 
 A replica that fails, is suspected or is still catching up is replaced by another. If a part cannot
 get r responses, the page ends before that part and returns the keys found so far. The next page
@@ -20,7 +21,7 @@ Invariants:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain, compress, filterfalse
@@ -86,6 +87,7 @@ from kvnode.core.requests.scan.changing_keys import (
 )
 from kvnode.core.requests.scan.latched_page import LatchedPage
 from kvnode.core.requests.scan.latched_reads import LatchedReads, is_of_one_key, narrowed_to
+from kvnode.core.requests.scan.member_probes import MemberProbes, probe_for
 from kvnode.core.requests.scan.merging import (
     MergedSlice,
     count_agreed,
@@ -97,6 +99,7 @@ from kvnode.core.requests.scan.page import PagePart, ScanPage
 from kvnode.core.requests.scan.slices import SliceReader
 from kvnode.core.ring.quorums import Quorum, Scope, are_met, read_quorums
 from kvnode.core.ring.topology import Consistency
+from kvnode.core.settings import Limits
 from kvnode.core.versions.context import sign_context, sign_vector
 from kvnode.core.versions.dvvset import NOTHING_SEEN
 from kvnode.core.versions.record import DamagedRecord, decode, parse_single, vector_of
@@ -136,7 +139,7 @@ class ScanCoordinator:
 
     __slots__ = (
         "_cluster_key", "_coordinator", "_is_busy", "_latched", "_now", "_out", "_pages",
-        "_parts", "_queued", "_reads", "_replica", "_slices",
+        "_parts", "_probes", "_queued", "_reads", "_replica", "_slices",
         "_throttled_until", "_unread", "_waiting", "_wall_ms",
     )  # fmt: skip
 
@@ -146,9 +149,12 @@ class ScanCoordinator:
         coordinator: Coordinator,
         slices: SliceReader,
         latches: Latches,
+        limits: Limits,
         *,
         cluster_key: bytes,
+        is_upgraded: Callable[[], bool],
     ) -> None:
+        self._probes = MemberProbes(coordinator.internal, limits, self._start_probe, is_upgraded)
         self._slices = slices
         self._latched = LatchedReads(latches, coordinator.internal, self._start_latched)
         self._replica = replica
@@ -160,7 +166,7 @@ class ScanCoordinator:
         self._parts: dict[int, tuple[ScanPage, PagePart]] = {}
         """The per-partition parts of scan pages that are waiting for owners, by request id."""
         self._reads: dict[int, tuple[PagePart, StorageKey]] = {}
-        """The keys for which a scan has a quorum read in flight, by the read's id."""
+        """The keys for which a scan has a quorum read or a probe in flight, by the read's id."""
         self._unread: deque[tuple[PagePart, StorageKey]] = deque()
         """The keys that are waiting for a quorum read, because the replicas' scan responses
         disagree on them or show siblings.
@@ -618,8 +624,7 @@ class ScanCoordinator:
     def _start_reads(self) -> None:
         while self._unread and len(self._reads) < PAGE_READS:
             part, key = self._unread.popleft()
-            page = self._page_of(part)
-            if page is None or part.rows is None or key not in part.rows:
+            if (page := self._page_awaiting(part, key)) is None:
                 continue
             read_id = self._coordinator.internal.expect(self._on_read)
             self._reads[read_id] = (part, key)
@@ -640,15 +645,35 @@ class ScanCoordinator:
             self._coordinator.on_get(INTERNAL, get)
 
     def _on_read(self, result: Result) -> None:
-        part, key = self._reads.pop(result.id)
-        page = self._page_of(part)
-        if page is not None and part.rows is not None and key in part.rows:
+        assert isinstance(result, GetResult | Failure)
+        part, key = self._reads[result.id]
+        page = self._page_awaiting(part, key)
+        if page and (probe := probe_for(key, result, page.request, self._wall_ms)):
+            self._probes.run(probe, page.request, partial(self._on_probed, result))
+        else:
+            self._take_read(result.id, result)
+
+    def _start_probe(self, request: ClientList) -> None:
+        self._start(self._new_page(INTERNAL, request))
+
+    def _on_probed(self, read: GetResult | Failure, has_member: bool | Failure) -> None:
+        if isinstance(has_member, Failure):
+            self._take_read(read.id, has_member)
+        else:
+            self._take_read(read.id, read, is_empty=not has_member)
+
+    def _take_read(
+        self, read_id: int, result: GetResult | Failure, *, is_empty: bool = False
+    ) -> None:
+        part, key = self._reads.pop(read_id)
+        if (page := self._page_awaiting(part, key)) is not None:
             if isinstance(result, Failure):
                 part.end_before(key, result._replace(id=page.request.id))
             else:
-                assert isinstance(result, GetResult)
-                part.take_read(key, result, page.request, self._wall_ms)
-                if may_return(part, key, result, self._wall_ms):
+                found = result._replace(value=None) if is_empty else result
+                part.take_read(key, found, page.request, self._wall_ms)
+                # A command that replaces a key's members may have yet to write the new ones.
+                if is_empty or may_return(part, key, result, self._wall_ms):
                     self._read_again(page, part, [key])
                 if page.is_over(self._now) and not page.latched_reads:
                     part.end_after(key)  # The remaining reads could outlast the deadline.
@@ -656,10 +681,10 @@ class ScanCoordinator:
             self._finish_step_if_done(page)
         self._start_reads()
 
-    def _page_of(self, part: PagePart) -> ScanPage | None:
-        """Return the scan page to which a per-partition part belongs, or None if the part was
-        abandoned.
-        """
+    def _page_awaiting(self, part: PagePart, key: StorageKey) -> ScanPage | None:
+        """Return the page to which a part belongs, or None if the part or the key was dropped."""
+        if part.rows is None or key not in part.rows:
+            return None
         return next((page for page in self._pages if part in page.parts), None)
 
     # ---- keys that a command may be replacing --------------------------------------------

@@ -22,6 +22,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from kvnode.core.messages.events import Failure, Outcome
+from kvnode.core.typed_keys import RETURNING
 from kvnode.redis.procedures.steps import (
     REQUESTS_PER_STEP,
     Steps,
@@ -34,7 +35,6 @@ from kvnode.redis.protocol.replies import CommandError, Reply, WrongType
 from kvnode.redis.state import list_entries
 from kvnode.redis.state.key_queues import await_turn
 from kvnode.redis.state.list_entries import (
-    RETURNING,
     Claim,
     Destination,
     claim_in,

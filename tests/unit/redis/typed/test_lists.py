@@ -9,12 +9,12 @@ import pytest
 from kvnode.core.messages.events import ErrorCode, Failure, Outcome
 from kvnode.core.ring.rights import Right, Role, User
 from kvnode.core.settings import Limits
-from kvnode.core.typed_keys import MEMBER_MARK, KeyType
+from kvnode.core.typed_keys import MEMBER_MARK, RETURNING, KeyType
 from kvnode.redis.commands import lists
 from kvnode.redis.procedures.steps import execute, sleep
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state import list_entries, list_memory
-from kvnode.redis.state.list_entries import CLAIM_BYTES, FIRST, RETURNING, Claim, Destination
+from kvnode.redis.state.list_entries import CLAIM_BYTES, FIRST, Claim, Destination
 from kvnode.redis.state.list_memory import ListMemories
 from kvnode.redis.state.session import node_session
 from kvnode.redis.state.terms import Allowance, Attempt, Terms
