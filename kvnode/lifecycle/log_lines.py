@@ -8,13 +8,13 @@ split by that template, never by the content of their values. One event is alway
 
 from __future__ import annotations
 
-import json
 import logging
 import re
 from collections.abc import Iterator
 from typing import Any, Final
 
 from kvnode.lifecycle.logs import Output, TextLines
+from kvproto.text.formatting import json_line
 
 _FIELD: Final = re.compile(r" (?=[a-z_]+=)")
 """Matches the space before each field of a template."""
@@ -29,7 +29,7 @@ class JsonLines(TextLines):
         entry = {"time": self.formatTime(record), "level": record.levelname, **fields_of(record)}
         if record.exc_info:
             entry["traceback"] = self.formatException(record.exc_info)
-        return json.dumps(entry, ensure_ascii=False, default=str)
+        return json_line(entry)
 
 
 def fields_of(record: logging.LogRecord) -> dict[str, Any]:

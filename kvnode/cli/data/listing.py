@@ -1,6 +1,6 @@
 """`kvnode keys`, `collections` and `count`: scan a keyspace or a collection.
 
-Keys are printed one per line with unprintable bytes escaped, or with --null raw and NUL-terminated.
+Keys are printed one per line with control codes escaped, or with --null raw and NUL-terminated.
 Only one page is held in memory. After Ctrl-C, a scan reports its progress and the cursor from which
 to continue.
 """

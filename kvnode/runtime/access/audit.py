@@ -7,7 +7,6 @@ chooses can end a line or forge another entry. docs/operate/security.md describe
 
 from __future__ import annotations
 
-import json
 import logging
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -17,6 +16,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from kvnode.runtime.access.principals import CALLER, Principal
+from kvproto.text.formatting import json_line
 
 _CHARS_MAX = 16_384
 """The approximate limit, in characters, on the request that one audit entry records.
@@ -44,15 +44,8 @@ def note(
     }
     if converter.is_truncated:
         entry["truncated"] = True
-    line = "".join(map(_printable, json.dumps(entry, ensure_ascii=False)))
+    line = json_line(entry)
     log.info("audit %s", line, extra={"json": line})
-
-
-def _printable(character: str) -> str:
-    """Escape a character that JSON allows but a log reader may treat as a line break or control
-    code.
-    """
-    return character if character.isprintable() else json.dumps(character)[1:-1]
 
 
 class _Converter:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import codecs
+import json
+import re
 from collections.abc import Iterable
 
 _REWORDED = {
@@ -13,6 +15,12 @@ _REWORDED = {
         "newer, and the key had too many siblings to keep them all"
     ),
 }
+
+_CONTROLS = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff\u2028-\u202e\u2066-\u2069]")
+"""The characters that are never shown as they are, because they act on a terminal or on the text
+around them: control characters, the line and paragraph separators, and the embeddings, overrides
+and isolates of direction. Joiners, marks of direction and all spaces are ordinary text.
+"""
 
 FEW = 6
 """The usual limit of a list of names that can be as long as the cluster is large."""
@@ -52,21 +60,27 @@ def listed(names: Iterable[str], limit: int | None = None, *, last: str = "and")
 
 
 def printable(data: bytes, limit: int | None = None, *, keep: str = "") -> str:
-    r"""Return bytes as text, with `\xNN` for each byte of invalid UTF-8 or of an unprintable
-    character that is not in `keep`. Only what fits whole into the first `limit` bytes is shown.
+    r"""Return bytes as text, with `\xNN` for each byte of invalid UTF-8 or of a character of
+    `_CONTROLS` that is not in `keep`. Only what fits whole into the first `limit` bytes is shown.
     """
     if limit is None or len(data) <= limit:
         text = data.decode("utf-8", "backslashreplace")
     else:
         text = codecs.getincrementaldecoder("utf-8")("backslashreplace").decode(data[:limit])
-    if text.isprintable():
+    if text.isprintable():  # This is the usual case, and much faster than a search.
         return text
     escapes = {
         ord(each): "".join(f"\\x{byte:02x}" for byte in each.encode())
         for each in set(text)
-        if not each.isprintable() and each not in keep
+        if _CONTROLS.match(each) and each not in keep
     }
     return text.translate(escapes)
+
+
+def json_line(value: object) -> str:
+    """Return JSON that escapes the same characters as `printable`, in JSON's own notation."""
+    text = json.dumps(value, ensure_ascii=False, default=str)
+    return _CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
 def plain_rule(rule: str) -> str:

@@ -1,6 +1,6 @@
 r"""The text form of keys in the web UI, which also names them in links and in the search field.
 
-A backslash is doubled, and each byte of invalid UTF-8 or of an unprintable character becomes
+A backslash is doubled, and each byte of invalid UTF-8 or of a control character becomes
 `\xNN`. `unescape` is the inverse of `escape`, so different keys have different texts.
 """
 

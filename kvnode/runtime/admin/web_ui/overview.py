@@ -9,7 +9,7 @@ Invariants:
 - A dead or unresponsive member delays the response by no more than a short timeout.
 - Members are polled at most about once a second, however many browsers are open. Those of a large
   cluster are polled less often, so that the node's cost stays the same.
-- Names chosen by users are sent as plain text, with unprintable characters escaped.
+- Names chosen by users are sent as plain text, with control characters escaped.
 """
 
 from __future__ import annotations

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import unicodedata
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvproto.text.formatting import count, listed, printable, size
+from kvproto.text.formatting import count, json_line, listed, printable, size
 
 
 @pytest.mark.parametrize(
@@ -39,4 +41,23 @@ def test_counts_sizes_lists_and_bytes_are_formatted(text: str, words: str) -> No
 
 @given(st.binary(), st.none() | st.integers(0, 20))
 def test_any_bytes_become_printable(data, limit):
-    assert printable(data, limit).isprintable()
+    assert "Cc" not in map(unicodedata.category, printable(data, limit))
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["山田\u3000太郎", "می\u200cشود", "👩\u200d👩\u200d👧", "1\xa0km", "a\u200fb", "\U0001faff"],
+)
+def test_valid_text_is_shown_as_it_is(text):
+    assert printable(text.encode()) == text
+    assert printable(text.encode() + b"\n") == text + r"\x0a"
+    assert json_line(text) == f'"{text}"'
+
+
+@pytest.mark.parametrize(
+    "code", [0, 0x1B, 0x7F, 0x9B, 0x2028, 0x2029, *range(0x202A, 0x202F), *range(0x2066, 0x206A)]
+)
+def test_controls_and_overrides_of_direction_are_escaped(code):
+    data = chr(code).encode()
+    assert printable(data) == "".join(f"\\x{byte:02x}" for byte in data)
+    assert json_line(chr(code)) == f'"\\u{code:04x}"'

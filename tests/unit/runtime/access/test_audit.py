@@ -89,11 +89,15 @@ def test_a_prefix_is_text_unless_it_is_not_utf_8(logged):
 
 
 def test_a_callers_text_cannot_break_the_line(logged):
-    text = 'x"}\n{"user": "admin"}\r\x1b[2J\x85\u2028\u202e\U000e0001%s'
+    text = 'x"}\n{"user": "admin"}\r\x1b[2J\x85\u2028\u202e\u2066%s'
     line = logged(kv_pb2.Change(drop_keyspace=text), outcome=text)
     assert line.isprintable()
     entry = json.loads(line)
     assert (entry["outcome"], entry["request"]) == (text, {"drop_keyspace": text})
+
+
+def test_valid_text_is_logged_as_it_is(logged):
+    assert "山田\u3000太郎" in logged(kv_pb2.Change(drop_keyspace="山田\u3000太郎"))
 
 
 @pytest.mark.parametrize(
