@@ -7,7 +7,12 @@ from typing import Any, NamedTuple
 from urllib.parse import parse_qsl
 
 from kvnode.core.keys import encode_key, partition_of_key
+from kvnode.core.messages.events import GetResult
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
+from kvnode.core.typed_keys import type_in
+from kvnode.core.versions.dvvset import EMPTY
+from kvnode.core.versions.paxos_note import is_proposal
+from kvnode.core.versions.types.table import has_increments, ruling_proposal
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
 from kvnode.reports.sibling_outcomes import Contender, Outcome, outcomes
@@ -86,6 +91,21 @@ def placement(session: Session, name: bytes) -> Json:
         "partitions": topology.partitions,
         "replicas": [node_name(session, each) for each in replicas],
     }
+
+
+def type_name(result: GetResult) -> str:
+    """Return the type of a key, given a read of it with its versions."""
+    if result.value is None:
+        return "absent"
+    if key_type := type_in(result.value):
+        return key_type.label
+    assert result.detail is not None
+    record = EMPTY._replace(versions=result.detail.versions)
+    if has_increments(record):
+        return "counter"
+    winners = (each for each in record.versions if each.timestamp == result.timestamp)
+    source = ruling_proposal(record) or next(winners, None)
+    return "conditional value" if source and is_proposal(source.extension) else "value"
 
 
 def message_of(error: CommandError) -> str:

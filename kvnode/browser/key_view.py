@@ -10,9 +10,11 @@ from kvnode.browser.documents import (
     outcomes_of,
     placement,
     sibling_preview,
+    type_name,
 )
 from kvnode.browser.members import members
 from kvnode.core.messages.events import Detail, GetResult
+from kvnode.core.messages.scans import ScanDetail
 from kvnode.core.requests.quorum.explain import name_dot
 from kvnode.core.typed_keys import type_in
 from kvnode.core.versions.dvvset import Dot
@@ -21,10 +23,11 @@ from kvnode.core.versions.types.counter import COUNTER
 from kvnode.redis.procedures.steps import Steps, execute
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
+from kvnode.redis.values.headers import has_members, header_in
 from kvnode.redis.values.stored import decode, length_of, read_range
 from kvnode.reports.sibling_outcomes import Outcome, resolve_of
 from kvnode.runtime.clients.codec import encode_sibling
-from kvnode.runtime.clients.requests import Read
+from kvnode.runtime.clients.requests import Read, ScanRequest, ScanResult
 from kvproto import kv_pb2
 from kvproto.formats.expiry import stored_expiry
 from kvproto.formats.timestamps import ms_of_hlc
@@ -36,35 +39,46 @@ _SHOWN_BYTES = 1 << 16
 def key_view(session: Session, query: Query) -> Steps[Json]:
     """Describe a key, even if it is absent or its members or parts cannot be read."""
     # This read also checks the caller's right to the key, so it must come first.
-    read = Read(query.keyspace, query.key, query.collection, explain=True)
+    read = Read(query.keyspace, query.key, query.collection, explain=True, with_versions=True)
     result: GetResult = yield from execute(read._replace(with_header=not query.collection))
     detail = result.detail
     assert detail is not None
     expires_ms = stored_expiry(result.expires_ms)
     document = _explanation(session, detail, Confidence(result.confidence)) | {
-        "type": _type_name(result.value, detail),
+        "type": type_name(result),
         "expires_ms": expires_ms,
         "ttl_ms": max(0, expires_ms - session.host.wall_ms()),
         "ring": placement(session, query.collection or query.key),
     }
     try:
-        if key_type := type_in(result.value):
+        if (yield from _is_emptied(session, query.key, result)):
+            document["type"] = "absent"
+        elif key_type := type_in(result.value):
             document["members"] = yield from members(session, query.key, key_type, query.cursor)
         elif result.value is not None:
             document["value"] = yield from _value(session, query, result.value)
+        document["is_collection"] = not query.collection and (yield from _is_collection(query))
     except CommandError as error:
         document["error"] = message_of(error)
     return document
 
 
-def _type_name(stored: bytes | None, detail: Detail) -> str:
-    if stored is None:
-        return "absent"
-    if key_type := type_in(stored):
-        return key_type.label
-    if detail.is_counter:
-        return "counter"
-    return "conditional value" if detail.is_conditional else "value"
+def _is_emptied(session: Session, key: bytes, result: GetResult) -> Steps[bool]:
+    """Return whether a read has found the header of a typed key that has no members."""
+    if (key_type := type_in(result.value)) is None:
+        return False
+    watermark = header_in(result).watermark(session.now_ms())
+    return not (yield from has_members(session, key, key_type, watermark))
+
+
+def _is_collection(query: Query) -> Steps[bool]:
+    """Return whether a collection with a key's name has an entry."""
+    scan = ScanRequest(query.keyspace, ScanDetail.KEYS, query.key, limit=1)
+    while True:
+        page: ScanResult = yield from execute(scan)
+        if page.keys or not page.cursor:
+            return bool(page.keys)
+        scan = scan._replace(cursor=page.cursor)
 
 
 def _value(session: Session, query: Query, stored: bytes) -> Steps[Json]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvnode.browser.documents import Json, Query, message_of
+from kvnode.browser.documents import Json, Query, message_of, type_name
 from kvnode.browser.members import first_members
 from kvnode.core.messages.events import Failure, GetResult
 from kvnode.core.typed_keys import KeyType, type_in
@@ -33,7 +33,13 @@ def summaries(
 ) -> Steps[tuple[dict[bytes, Json], int]]:
     """Return the summary of each key that still exists, and the cost of reading them in bytes."""
     reads = [
-        Read(query.keyspace, key, query.collection, with_header=not query.collection)
+        Read(
+            query.keyspace,
+            key,
+            query.collection,
+            with_header=not query.collection,
+            with_versions=True,
+        )
         for key in keys
     ]
     results: list[GetResult | Failure] = yield [*reads]
@@ -51,6 +57,7 @@ def summaries(
         cost += sum(len(each.value) for each in siblings) or len(stored)
         expires_ms = stored_expiry(expires_ms)
         found[key] = {
+            "type": type_name(result),
             "expires_ms": expires_ms,
             "ttl_ms": max(0, expires_ms - session.host.wall_ms()),
             "siblings": max(1, len({(each.is_tombstone, each.value) for each in siblings})),

@@ -82,10 +82,6 @@ class Detail(NamedTuple):
     """
     header: Header | None = None
     """The key's header, if the read has asked for it. It is never sent to a client."""
-    is_counter: bool = False
-    """Whether the value includes increments. Only an explained read sets it."""
-    is_conditional: bool = False
-    """Whether a conditional call has stored the value. Only an explained read sets it."""
     versions: tuple[Version, ...] = ()
     """The versions as they are stored, if the read has asked for them. No client gets them."""
 

@@ -62,6 +62,28 @@ def test_counters_conditional_values_and_absent_keys_are_distinguished(trio, db)
     }.items():
         key = view(trio, "key", key=name)
         assert (key["type"], key.get("value", {}).get("text")) == expected
+        listed = [row["type"] for row in all_rows(trio, "keys", prefix=name)]
+        assert listed == ([] if expected[0] == "absent" else [expected[0]])
+
+
+@pytest.mark.slow
+def test_an_emptied_key_is_absent_for_the_browser_the_client_the_cli_and_redis(trio, db):
+    db.run_commands([
+        ("HSET", "e:hash", "f", "v"), ("RPUSH", "e:list", "a"), ("SADD", "e:set", "a"),
+        ("ZADD", "e:zset", 1, "a"), ("SADD", "e:kept", "a", "b"), ("XADD", "e:log", "1", "f", "v"),
+    ])  # fmt: skip
+    db.run_commands([
+        ("HDEL", "e:hash", "f"), ("LPOP", "e:list"), ("SREM", "e:set", "a"),
+        ("ZREM", "e:zset", "a"), ("SREM", "e:kept", "a"), ("XDEL", "e:log", "1-0"),
+    ])  # fmt: skip
+    assert sorted(row["key"] for row in all_rows(trio, "keys", prefix="e:")) == ["e:kept", "e:log"]
+    assert {view(trio, "key", key=f"e:{each}")["type"] for each in ("hash", "list")} == {"absent"}
+    assert sorted(db.keys("e:")) == [b"e:kept", b"e:log"]
+    assert sorted(db.run_commands([("KEYS", "e:*")])[0]) == [b"e:kept", b"e:log"]
+    assert db.count("e:") == 2
+    assert trio.run("count", "e:")[1].split()[0] == "2"
+    db.run_commands([("RPUSH", "e:list", "b")])
+    assert db.count("e:") == 3
 
 
 @pytest.mark.slow

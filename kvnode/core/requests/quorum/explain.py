@@ -30,10 +30,9 @@ from kvnode.core.versions.dvvset import (
     trim_context,
     without_hidden,
 )
-from kvnode.core.versions.paxos_note import is_proposal
 from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.core.versions.resolve import Decision, counted_votes, losers_to, rule_for
-from kvnode.core.versions.types.table import has_increments, ruling_proposal, type_of
+from kvnode.core.versions.types.table import type_of
 from kvproto.formats.replica_answers import ABSENT, PENDING, RECORD, UNREADABLE, code_of
 
 
@@ -42,8 +41,6 @@ def describe(op: ReadOp, decision: Decision, merged: Record) -> Detail:
     client asked for an explanation.
     """
     explained = op.request.explain
-    is_counter = explained and has_increments(merged)
-    source = (ruling_proposal(merged) or decision.winner) if explained else None
     if decision.winner is not None and type_of(merged).is_convergent:
         # The versions of a convergent type, such as a counter, together form one value with one
         # expiry. Report them as a single version and not as siblings.
@@ -60,8 +57,6 @@ def describe(op: ReadOp, decision: Decision, merged: Record) -> Detail:
         repaired=tuple(op.repaired),
         repair_failed=op.repair_failed,
         is_explained=explained,
-        is_counter=is_counter,
-        is_conditional=source is not None and is_proposal(source.extension),
     )
 
 
