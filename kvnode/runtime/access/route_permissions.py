@@ -81,6 +81,7 @@ HTTP_ROUTES: Final[dict[str, Requirement]] = {
     "/": Requirement.KNOWN,
     "/page.css": Requirement.KNOWN,
     "/page.js": Requirement.KNOWN,
+    "/place.js": Requirement.KNOWN,
     "/cluster.json": Requirement.READER,
     "/keys.html": Requirement.KNOWN,
     "/keys.css": Requirement.KNOWN,

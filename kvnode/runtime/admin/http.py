@@ -50,6 +50,7 @@ _FILES = {
     "/page.css": ("page.css", "text/css"),
     "/page.js": ("page.js", "text/javascript"),
     "/keys.html": ("keys.html", "text/html"),
+    "/place.js": ("place.js", "text/javascript"),
     "/keys.css": ("keys.css", "text/css"),
     "/keys.js": ("keys.js", "text/javascript"),
 }

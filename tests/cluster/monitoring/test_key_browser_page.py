@@ -27,6 +27,7 @@ pytestmark = [
 KEYS = scaled(2_000, soak=100_000)
 MARKUP = "<img src=x onerror=\"document.title='broken out'\">"
 CART = b'{"customer":12345678901234567890,"items":["%s"]}'
+TEXTS = ["山田\u3000太郎", "می\u200cشود", "👩\u200d👩\u200d👧"]
 LOADED = "document.querySelector('main').ariaBusy === 'false'"
 
 
@@ -169,6 +170,82 @@ def test_all_keys_a_conflict_and_odd_names_are_browsed_while_a_node_is_down(degr
         assert browser.run("document.documentElement.scrollWidth") <= 360
         assert browser.errors == []
     assert all_names(degraded, "bench:") == expected
+
+
+@pytest.fixture(scope="module")
+def single():
+    with Cluster(1, links=False) as cluster:
+        with cluster.client(timeout=60) as db:
+            db.put_many({f"row:{number:03}": b"v" for number in range(160)})
+            db.put_many(dict.fromkeys([*TEXTS, "both"], b"v"))
+            for name in ("room", "both"):
+                db.collection(name).put("entry", b"v")
+        yield cluster
+
+
+@pytest.fixture
+def browser(single):
+    with Browser() as opened:
+        opened.show(f"http://{http_address(single.node('n1').address)}/keys.html", height=500)
+        opened.until(LOADED)
+        yield opened
+        assert opened.errors == []
+
+
+def test_valid_text_is_shown_as_it_is_and_leads_back_to_its_key(browser):
+    for name in TEXTS:
+        search(browser, name)
+        click(browser, name)
+        assert (texts(browser, "h1"), texts(browser, "pre")) == ([name], ["v"])
+
+
+def test_open_key_opens_a_collection(browser):
+    search(browser, "room", "Open key")
+    assert texts(browser, "#list td a") == ["entry"]
+    navigate(browser, "history.back()")
+    assert len(texts(browser, "#list td a")) == 50
+    search(browser, "both", "Open key")
+    assert texts(browser, "pre") == ["v"]
+    click(browser, "both")
+    assert texts(browser, "#list td a") == ["entry"]
+
+
+def test_back_returns_to_the_page_the_scroll_position_and_the_link(browser):
+    click(browser, "Next")
+    names = texts(browser, "#list td a")
+    browser.run("document.querySelectorAll('#list td a')[30].focus()")
+    place = "[scrollY, document.activeElement.textContent]"
+    before = browser.run(place)
+    assert before[0] > 0
+    click(browser, names[30])
+    assert browser.run("scrollY") == 0
+    navigate(browser, "history.back()")
+    assert (texts(browser, "#list td a"), browser.run(place)) == (names, before)
+    browser.run("window.isOld = true; location.reload()")
+    browser.until(f"!window.isOld && {LOADED}")
+    assert (texts(browser, "#list td a"), browser.run(place)) == (names, before)
+    assert texts(browser, "#show-previous:enabled")
+
+
+def test_loading_keeps_the_focus_of_a_tab(browser):
+    browser.run("document.querySelectorAll('#views a')[1].focus()")
+    click(browser, "Collections")
+    assert browser.run("document.activeElement.matches('#views [aria-current=true]')")
+
+
+def test_a_frozen_node_is_reported_and_loading_keeps_what_was_typed(single, browser):
+    single.pause("n1")
+    try:
+        browser.run("document.querySelector('#show-next').click()")
+        browser.run("document.querySelector('#prefix').focus()")
+        browser.call("Input.insertText", text="row:1")
+        browser.until("document.querySelector('#waiting').textContent")
+        browser.until("document.querySelector('#failed')")
+    finally:
+        single.resume("n1")
+    click(browser, "Retry")
+    assert len(texts(browser, "#list td a")) == 50
+    assert browser.run("[document.activeElement.value, waiting.textContent]") == ["row:1", ""]
 
 
 def test_a_user_who_is_limited_to_a_prefix_sees_nothing_else():

@@ -1,16 +1,24 @@
 // The key browser. The URL's fragment is the query for keys.json, so every page can be linked to.
 // Keys and values reach the document only as text nodes.
 
+import { leavePlace, restorePlace } from "./place.js";
+
 const LISTS = { keys: "Keys", collections: "Collections", conflicts: "Conflicts" };
 const ANSWERS = { record: ["good", "has a record"], hint: ["good", "has a hint"], absent: ["warn", "has no record"] };
 const OUTCOMES = { wins: "winner", loses: "sibling", outdated: "too old for votes", equal: "same value", awaits_merge: "awaits merge" };
 const NO_VALUE = "–";
 const NAME_END_LENGTH = 48;
+const SLOW_MS = 2000;
+// A node lists its keyspaces at once, and itself ends any other request after 20 s.
+const KEYSPACES_TIMEOUT_MS = 5000;
+const PAGE_TIMEOUT_MS = 25000;
 const main = document.querySelector("main");
 const byId = (id) => document.getElementById(id);
 
 let query = {};
 let loading = new AbortController();
+// Whether the search field has text that was typed and not submitted.
+let hasDraft = false;
 
 // ---- Building blocks ----
 
@@ -75,11 +83,12 @@ function facts(attributes, terms) {
 
 // A cursor leads only forwards, so "Previous" uses the browser's history.
 function pager(cursor) {
-  if (!cursor && !query.cursor) return [];
+  const shown = query;
+  if (!cursor && !shown.cursor) return [];
   return [
-    button("First", () => go({ ...query, cursor: "" }), query.cursor ?? false),
-    button("Previous", () => history.back(), history.state === "next"),
-    button("Next", () => go({ ...query, cursor }, "next"), cursor),
+    button("First", () => go({ ...shown, cursor: "" }), shown.cursor ?? false),
+    button("Previous", () => history.back(), history.state?.isNext ?? false),
+    button("Next", () => go({ ...shown, cursor }, { isNext: true }), cursor),
   ];
 }
 
@@ -198,7 +207,7 @@ function contentCard({ value, members, error }) {
 
 // ---- One key ----
 
-function summaryCard({ type, value, members, expires_ms, ttl_ms }) {
+function summaryCard({ type, value, members, expires_ms, ttl_ms, is_collection }) {
   const { keyspace, collection, key } = query;
   const terms = { Type: type };
   if (value) terms.Size = count(value.size, "byte") + (value.parts ? ` in ${count(value.parts, "part")}` : "");
@@ -206,6 +215,7 @@ function summaryCard({ type, value, members, expires_ms, ttl_ms }) {
   if (type !== "absent") terms.TTL = expires_ms ? [duration(ttl_ms), element("small", {}, ` until ${instant(expires_ms)}`)] : "no expiry";
   terms.Keyspace = link({}, keyspace);
   if (collection) terms.Collection = link({ collection }, shortName(collection));
+  if (is_collection) terms["Collection of the same name"] = link({ collection: key }, shortName(key));
   return element("section", { class: "card" }, element("h1", {}, data(spelled(key))), facts({ id: "facts" }, terms));
 }
 
@@ -260,41 +270,58 @@ const keyPage = (key) => [summaryCard(key), contentCard(key), ringCard(key.ring)
 
 // ---- Navigation ----
 
-async function request(fields, signal) {
+async function request(fields, signal, timeoutMs = PAGE_TIMEOUT_MS) {
   // A relative URL would inherit a password from the page's URL, which fetch refuses.
   const target = new URL(`keys.json?${encoded(fields)}`, location.origin + location.pathname);
-  const response = await fetch(target, { signal }).catch(() => {
+  let response, text;
+  try {
+    response = await fetch(target, { signal: AbortSignal.any([signal, AbortSignal.timeout(timeoutMs)]) });
+    text = await response.text();
+  } catch {
     throw new Error("This node is not responding.");
-  });
-  if (response.headers.get("Content-Type") !== "application/json") throw new Error(await response.text());
-  const body = await response.json();
+  }
+  if (response.headers.get("Content-Type") !== "application/json") throw new Error(text);
+  const body = JSON.parse(text);
   if (!response.ok) throw new Error(body.error);
   return body;
 }
 
+// Leaves the children alone if they would not change, which keeps their focus, and an open menu.
+function update(parent, children) {
+  const fresh = filled(parent.cloneNode(), {}, children);
+  if (fresh.isEqualNode(parent)) return;
+  const focused = [...parent.children].indexOf(document.activeElement);
+  parent.replaceChildren(...fresh.childNodes);
+  parent.children[focused]?.focus({ preventScroll: true });
+}
+
 function renderSearch({ node, user, keyspaces }, prefixes) {
   byId("source").textContent = `Read-only · served by ${node}${user && ` to ${user}`}`;
-  byId("keyspace").replaceChildren(...keyspaces.map(({ name }) => new Option(name, name)));
+  update(byId("keyspace"), keyspaces.map(({ name }) => new Option(name, name)));
   byId("keyspace").value = query.keyspace;
-  byId("prefix").value = query.prefix ?? "";
+  if (!hasDraft) byId("prefix").value = query.key ?? query.prefix ?? "";
   const current = query.collection ? "collections" : ({ key: "keys", open: "conflicts" }[query.view] ?? query.view);
   const views = Object.keys(LISTS).filter((view) => view !== "conflicts" || !prefixes[0]);
-  byId("views").replaceChildren(...views.map((view) => element("a", { href: address({ view }), "aria-current": view === current }, LISTS[view])));
+  update(byId("views"), views.map((view) => element("a", { href: address({ view }), "aria-current": view === current }, LISTS[view])));
   const permitted = prefixes.map((prefix) => link({ view: current, prefix }, shortName(prefix)));
-  byId("rights").replaceChildren(...(prefixes[0] ? ["You may read the names that begin with", ...permitted] : []));
+  update(byId("rights"), prefixes[0] ? ["You may read the names that begin with", ...permitted] : []);
   byId("search").hidden = false;
 }
 
 async function load(signal) {
-  const site = await request({}, signal);
+  query = { view: "keys", ...Object.fromEntries(new URLSearchParams(location.hash.slice(1))) };
+  const site = await request({}, signal, KEYSPACES_TIMEOUT_MS);
   if (!site.keyspaces.length) throw new Error(`${site.user} may not read any keyspace.`);
   const named = (name) => site.keyspaces.find((each) => each.name === name);
-  const keyspace = (named("default") ?? site.keyspaces[0]).name;
-  query = { view: "keys", keyspace, ...Object.fromEntries(new URLSearchParams(location.hash.slice(1))) };
+  query.keyspace ??= (named("default") ?? site.keyspaces[0]).name;
   const prefixes = named(query.keyspace)?.prefixes ?? [];
   if (!query.collection) query.prefix ??= prefixes[0];
   renderSearch(site, prefixes);
   let page = await request(query, signal);
+  if (page.is_collection && page.type === "absent" && !page.versions.length) {
+    history.replaceState(null, "", address({ collection: query.key }));
+    return load(signal);
+  }
   if (query.view === "key") return keyPage(page);
   while (page.cursor && !page.rows.length) page = await request({ ...query, cursor: page.cursor }, signal);
   return ["conflicts", "open"].includes(query.view) ? conflictsPage(page, site.node) : namesPage(page);
@@ -304,16 +331,22 @@ async function render() {
   loading.abort();
   loading = new AbortController();
   const { signal } = loading;
+  leavePlace();
   main.setAttribute("aria-busy", true);
+  const slow = setTimeout(() => (byId("waiting").textContent = "Waiting for the node…"), SLOW_MS);
   const cards = await load(signal).catch((error) => [
     card({ id: "failed", title: "This page cannot be shown", tools: [button("Retry", render)] }, failure(error.message)),
   ]);
+  clearTimeout(slow);
   if (signal.aborted) return;
+  byId("waiting").textContent = "";
   const focused = document.activeElement?.id;
   main.replaceChildren(...cards);
   main.setAttribute("aria-busy", false);
-  scrollTo(0, 0);
-  if (focused) byId(focused)?.focus();
+  if (focused) byId(focused)?.focus({ preventScroll: true });
+  // An error leaves the saved place for Retry.
+  if (byId("failed")) scrollTo(0, 0);
+  else restorePlace();
 }
 
 function go(fields, state = null) {
@@ -323,13 +356,16 @@ function go(fields, state = null) {
 
 byId("search").addEventListener("submit", (event) => {
   event.preventDefault();
+  hasDraft = false;
   go({ view: query.view === "collections" ? query.view : "keys", collection: query.collection, prefix: byId("prefix").value });
 });
 byId("open").addEventListener("click", () => {
   const key = byId("prefix").value;
+  hasDraft = false;
   if (key) go({ view: "key", collection: query.collection, key });
   else byId("prefix").focus();
 });
+byId("prefix").addEventListener("input", () => (hasDraft = true));
 byId("keyspace").addEventListener("change", ({ target }) => go({ keyspace: target.value, view: query.view in LISTS ? query.view : "keys" }));
 addEventListener("popstate", render);
 render();

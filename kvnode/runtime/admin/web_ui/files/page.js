@@ -6,6 +6,8 @@
 // - The cluster is shown as healthy only on current data. If this node stops responding, the page
 //   greys out its data and links to the other nodes.
 
+import { restorePlace } from "./place.js";
+
 const POLL_MS = 2000;
 const TIMEOUT_MS = 5000;
 const MINUTE = { seconds: 60, label: (ago) => `−${ago} s` };
@@ -79,15 +81,20 @@ function withCode(text) {
 /** Give `parent` one child per item, reusing the child that has the same key. */
 function renderList(parent, items, keyOf, render) {
   const unused = new Map([...parent.children].map((child) => [child.dataset.key, child]));
-  items.forEach((item, index) => {
+  const children = items.map((item) => {
     const key = keyOf(item);
-    const child = unused.get(key) ?? element(parent.tagName === "TBODY" ? "tr" : "li");
+    const child = unused.get(key) ?? element({ TBODY: "tr", SPAN: "a" }[parent.tagName] ?? "li");
     unused.delete(key);
     child.dataset.key = key;
     render(child, item);
+    return child;
+  });
+  for (const child of [...parent.children]) if (!children.includes(child)) child.remove();
+  children.forEach((child, index) => {
+    // Moving an element takes its focus, so the others move past the focused one.
+    while (child.contains(document.activeElement) && parent.children[index] !== child) parent.append(parent.children[index]);
     if (parent.children[index] !== child) parent.insertBefore(child, parent.children[index] ?? null);
   });
-  for (const child of unused.values()) child.remove();
 }
 
 /** Render a table body. `header` builds the first cell of a new row, and `cells` returns the texts of the others. */
@@ -112,10 +119,14 @@ const loadLevel = (load) => (load > 1 ? "bad" : load > HIGH_LOAD ? "warn" : "");
 
 // ---- Status and summary ----
 
-function renderStatus({ urgency, title, text, findings }) {
+function renderStatus({ urgency, title, text, findings, otherNodes = [] }) {
   byId("status").dataset.urgency = urgency;
   setText(byId("title"), title);
-  setText(byId("text"), text);
+  setText(byId("explanation"), text);
+  renderList(byId("other-nodes"), otherNodes, (node) => `${node.id} ${node.page}`, (link, node) => {
+    setText(link, node.id);
+    link.href = `${location.protocol}//${node.page}/`;
+  });
   renderList(byId("findings"), findings, (finding) => finding.what + finding.todo, (item, finding) => {
     item.dataset.urgency = finding.urgency;
     if (!item.firstChild) item.append(element("strong", finding.what), " ", ...withCode(finding.todo));
@@ -475,6 +486,7 @@ let cluster = null;
 let updatedAt = Date.now();
 
 function render(response) {
+  const isFirst = !cluster;
   cluster = response;
   updatedAt = Date.now();
   if (cluster.ring) ring = { ...cluster.ring, epoch: cluster.epoch };
@@ -499,6 +511,7 @@ function render(response) {
   renderSelection();
   renderEvents(cluster.events);
   drawCharts();
+  if (isFirst) restorePlace();
 }
 
 /** Show that a poll failed. `reason` is the node's error message, or empty if it did not respond. */
@@ -507,13 +520,12 @@ function renderFailure(reason) {
   if (ageMs < TIMEOUT_MS && !reason) return;
   document.title = "? kvnode";
   const title = reason ? `Cannot load the cluster status: ${reason}` : "This node is not responding";
-  renderStatus({ urgency: "soon", title, text: "", findings: [] });
+  const otherNodes = cluster?.nodes.filter((node) => node.id !== cluster.node) ?? [];
+  const text = cluster ? `The data below is out of date.${otherNodes.length ? " Try another node:" : ""}` : "";
+  renderStatus({ urgency: "soon", title, text, findings: [], otherNodes });
   if (!cluster) return;
   document.body.dataset.connection = "stale";
   setText(byId("freshness"), `Updated ${Math.round(ageMs / 1000)} s ago`);
-  const links = cluster.nodes.filter((node) => node.id !== cluster.node).flatMap((node) =>
-    [" ", Object.assign(element("a", node.id), { href: `${location.protocol}//${node.page}/` })]);
-  byId("text").replaceChildren("The data below is out of date.", links.length ? " Try another node:" : "", ...links);
 }
 
 async function poll() {

@@ -122,7 +122,7 @@ def test_web_ui_never_inserts_markup():
     unsafe_apis = (
         r"innerHTML|outerHTML|insertAdjacentHTML|document\.write|DOMParser|srcdoc|eval\(|Function\("
     )
-    assert re.findall(unsafe_apis, TEXTS["page.js"] + TEXTS["keys.js"]) == []
+    assert re.findall(unsafe_apis, TEXTS["page.js"] + TEXTS["keys.js"] + TEXTS["place.js"]) == []
     assert re.findall(r"\son\w+=|<script>|style=", TEXTS["index.html"] + TEXTS["keys.html"]) == []
 
 

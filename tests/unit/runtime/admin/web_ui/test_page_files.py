@@ -17,6 +17,7 @@ from tests.support.clients.browser import BROWSER, Browser, save_screenshots
 from tests.unit.runtime.admin.web_ui.builders import snapshot, work
 
 FILES = files("kvnode.runtime.admin.web_ui") / "files"
+HOT_KEYS = "[...document.querySelectorAll('#keys a')].map((a) => a.text).join('')"
 SHOWN = {
     "  a b ": r"\x20\x20a b\x20",
     "😀" * 1000 + r"\xff" * 96: "😀" * 48 + "…" + r"\xff" * 48,
@@ -76,6 +77,53 @@ def test_the_overview_shows_long_latencies_in_seconds_and_explains_its_terms(sit
         for explanation in ("version (epoch)", "ailment, which", "Load is"):
             assert explanation in visible
         assert browser.errors == []
+
+
+def publish(folder, hot_keys):
+    document = to_json(snapshot(work("n1"), work("n2")), 1)
+    document["keyspaces"] = []
+    document["keys"] = [
+        {"keyspace": "default", "collection": "", "key": key, "per_s": 1, "share": 0.1}
+        for key in hot_keys
+    ]
+    (folder / "site/cluster.json").write_text(json.dumps(document))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(BROWSER is None, reason="Chromium is not installed (Debian: chromium)")
+def test_polling_leaves_the_focus_on_a_link(site, tmp_path):
+    publish(tmp_path, "abcd")
+    with Browser() as browser:
+        browser.show(site)
+        browser.until(f"{HOT_KEYS} === 'abcd'")
+        browser.run("document.querySelectorAll('#keys a')[2].focus()")
+        publish(tmp_path, "cedb")
+        browser.until(f"{HOT_KEYS} === 'cedb'")
+        assert browser.run("document.activeElement.text") == "c"
+
+        (tmp_path / "site/cluster.json").unlink()
+        browser.until("document.querySelector('#text a')")
+        age = browser.run("document.querySelector('#text a').focus(); freshness.textContent")
+        browser.until(f"freshness.textContent !== '{age}'")
+        assert browser.run("document.activeElement.matches('#text a')")
+        assert browser.errors == []
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(BROWSER is None, reason="Chromium is not installed (Debian: chromium)")
+def test_back_returns_to_the_place_in_the_overview(site, tmp_path):
+    publish(tmp_path, "ab")
+    with Browser() as browser:
+        browser.show(site, height=400)
+        browser.until(f"{HOT_KEYS} === 'ab'")
+        top = browser.run("document.querySelector('#keys a').focus(); scrollY")
+        assert top > 0
+        # The listener keeps the page out of the back/forward cache.
+        browser.run("addEventListener('unload', () => {}); document.activeElement.click()")
+        browser.until("document.querySelector('#failed')")
+        browser.run("history.back()")
+        browser.until(f"{HOT_KEYS} === 'ab'")
+        assert browser.run("[scrollY, document.activeElement.text]") == [top, "a"]
 
 
 def test_the_overview_labels_its_counts_as_records():
