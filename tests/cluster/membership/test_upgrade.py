@@ -224,13 +224,17 @@ def test_both_clients_and_redis_clients_work_at_every_step_of_an_upgrade(
         with nodes.client(timeout=20) as db:
             upgrade_client.exercise(db, f"new{step}")
             assert db.hash("total").get("f") == b"%g" % (0.5 * (step + 1))
-            assert_a_cursor_works_on_every_node(nodes, [*db.keys()])
+            listings = [[*db.keys()], keys_from_every_node(nodes)]
+            existing = sorted(key for key in {*itertools.chain(*listings)} if key in db)
+            for keys in listings:  # A node of 0.8.0 also lists emptied keys.
+                assert sorted(x for x in keys if upgraded == "n3" or x in existing) == existing
         assert_commands_are_isolated(nodes, f"winners{step}")
     assert_no_node_crashed(nodes)
 
 
-def assert_a_cursor_works_on_every_node(nodes: Nodes, keys: list[bytes]) -> None:
-    found, request = [], kv_pb2.ListRequest(limit=len(keys) // 6)
+def keys_from_every_node(nodes: Nodes) -> list[bytes]:
+    """Return the keys of a scan whose cursor is passed from node to node."""
+    found, request = [], kv_pb2.ListRequest(limit=10)
     for name in itertools.cycle(nodes.ids):
         with nodes.channel(name) as channel:
             data = channel.unary_unary("/kvnode.v1.KV/List")(request.SerializeToString(), 20)
@@ -239,7 +243,7 @@ def assert_a_cursor_works_on_every_node(nodes: Nodes, keys: list[bytes]) -> None
         if not page.next:
             break
         request.cursor = page.next
-    assert sorted(found) == sorted(keys)
+    return found
 
 
 def assert_commands_are_isolated(nodes: Nodes, key: str) -> None:
