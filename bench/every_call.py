@@ -89,9 +89,10 @@ class _Keys:
             "C": lambda: db.collection(key).put_many(pairs),
             "T": lambda: _table(db, key).put_many((each, {"tag": "t"}) for each in members),
             "P": lambda: self._fill_plain(key, pairs),
-            "X": lambda: db.run_commands(
-                [("XADD", key, f"{at}-1", "f", each) for at, each in enumerate(members, 1)]
-            ),
+            "X": lambda: [
+                db.run_commands([("XADD", key, f"{at}-1", "f", each)])
+                for at, each in enumerate(members, 1)
+            ],
         }
         fills[name[0]]()
 
@@ -172,6 +173,7 @@ def measure(
         closing(Connection(target.where.split(",")[0])) as redis,
         tempfile.TemporaryDirectory(dir=parent) as folder,
     ):
+        redis.send([("PING",)])  # A node closes a connection that stays silent from the start.
         binders = {
             "python": partial(_in_python, db),
             "redis": partial(_in_redis, redis),

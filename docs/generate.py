@@ -910,8 +910,8 @@ def general_redis_differences() -> dict[str, str]:
         "Expiry": "Expiry follows the nodes' [clocks](../guarantees.md#ttls). In a keyspace with a "
         "default TTL, a value that is written without an expiry gets that TTL.",
         "Error texts": "An unknown command or subcommand gets the reason after its name, and not "
-        "its arguments. Where an error quotes an argument, each byte of invalid UTF-8 or of an "
-        "unprintable character appears as `\\xNN`.",
+        "its arguments. Where an error quotes an argument, each byte of invalid UTF-8 or of a "
+        "control character appears as `\\xNN`.",
     }
 
 

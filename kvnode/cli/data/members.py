@@ -1,6 +1,6 @@
 """Prints the members of a typed key for `kvnode get` and `kvnode range`.
 
-Each line has the cells of one member, with tabs between them and unprintable bytes escaped. Only
+Each line has the cells of one member, with tabs between them and control characters escaped. Only
 one page is held in memory, so the output of a key that changes meanwhile is no snapshot.
 A HyperLogLog keeps no members, so its estimate is printed.
 """

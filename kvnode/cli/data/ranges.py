@@ -1,6 +1,6 @@
 """`kvnode range`: prints or deletes a range of a collection's entries, in key order.
 
-Each line has a key, a tab and a value, with unprintable bytes escaped. Only one page is held in
+Each line has a key, a tab and a value, with control characters escaped. Only one page is held in
 memory. If the collection is empty and a typed key has its name, that key's members are printed.
 """
 
