@@ -18,10 +18,10 @@ from typing import Any, NamedTuple
 
 from bench import blocking_callers, compare, usage
 from bench.driver import in_turn
+from bench.report import FORMAT
 from bench.target import BenchError, Target, Wanted, starter
 from kvnode.bench.machine import ROOT
 
-FORMAT = 1
 CALLS = ("put", "get", "modify")
 OURS, ETCD = "kvnode", "etcd"
 _WARM_SHARE = 0.25
