@@ -191,6 +191,9 @@ def measure(
             for interface, group, call in listed(only):
                 is_write, is_bulk = group.endswith("writes"), group.startswith("bulk")
                 batch = "db.put_many((x, V) for x in KEYS)" if is_write else "db.get_many(KEYS)"
+                if group.endswith("scans"):
+                    db.run_commands([("FLUSHDB",)])
+                    keys, plain_keys = (_Keys(db, count, Path(folder)) for _ in range(2))
                 times, costs = [], []
                 for _ in range(rounds):
                     plain_ms = time_ms(plain_keys, interface, _PLAIN[interface][is_write])

@@ -755,6 +755,7 @@ class ListResponse(_message.Message):
     ENDS_TOKEN_RANGE_FIELD_NUMBER: _builtins.int
     THROTTLED_FIELD_NUMBER: _builtins.int
     LATCHED_FIELD_NUMBER: _builtins.int
+    SPARSE_FIELD_NUMBER: _builtins.int
     count: _builtins.int
     next: _builtins.bytes
     """The cursor for the next page, or empty after the last page. It is opaque, and valid while the keyspace exists."""
@@ -768,6 +769,8 @@ class ListResponse(_message.Message):
     """The node serves other clients too, so request only one page at a time."""
     latched: _builtins.bool
     """The page is the first of a single token, and was read between two Redis commands."""
+    sparse: _builtins.bool
+    """The keyspace is small, so one token range is faster than several."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListEntry]: ...
     @_builtins.property
@@ -786,10 +789,11 @@ class ListResponse(_message.Message):
         ends_token_range: _builtins.bool = ...,
         throttled: _builtins.bool = ...,
         latched: _builtins.bool = ...,
+        sparse: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "ends_token_range", b"ends_token_range", "entries", b"entries", "failure", b"failure", "id", b"id", "in_token_range", b"in_token_range", "latched", b"latched", "next", b"next", "throttled", b"throttled"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "ends_token_range", b"ends_token_range", "entries", b"entries", "failure", b"failure", "id", b"id", "in_token_range", b"in_token_range", "latched", b"latched", "next", b"next", "sparse", b"sparse", "throttled", b"throttled"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1395,6 +1395,7 @@ class AskSlice(_message.Message):
     XOR_FIELD_NUMBER: _builtins.int
     RELAYS_HINTS_FIELD_NUMBER: _builtins.int
     WATERMARK_FIELD_NUMBER: _builtins.int
+    SURVEY_FIELD_NUMBER: _builtins.int
     head: _builtins.bytes
     """The prefix of the storage keys, after the token."""
     plain: _builtins.bool
@@ -1422,6 +1423,8 @@ class AskSlice(_message.Message):
     """Pass the range's hints on to its replicas instead."""
     watermark: _builtins.int
     """Omit tombstones, and the records with no timestamp above this one. A node of 0.8.0 lists them."""
+    survey: _builtins.bool
+    """Report only `empty`, from the start of the range on. A node of 0.8.0 reports none."""
     def __init__(
         self,
         *,
@@ -1438,10 +1441,11 @@ class AskSlice(_message.Message):
         xor: _builtins.int = ...,
         relays_hints: _builtins.bool = ...,
         watermark: _builtins.int | None = ...,
+        survey: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_watermark", b"_watermark", "watermark", b"watermark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_watermark", b"_watermark", "alone", b"alone", "brief", b"brief", "entries_only", b"entries_only", "head", b"head", "hides_members", b"hides_members", "limit", b"limit", "plain", b"plain", "records", b"records", "relays_hints", b"relays_hints", "reverse", b"reverse", "room", b"room", "watermark", b"watermark", "xor", b"xor"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_watermark", b"_watermark", "alone", b"alone", "brief", b"brief", "entries_only", b"entries_only", "head", b"head", "hides_members", b"hides_members", "limit", b"limit", "plain", b"plain", "records", b"records", "relays_hints", b"relays_hints", "reverse", b"reverse", "room", b"room", "survey", b"survey", "watermark", b"watermark", "xor", b"xor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__watermark: _TypeAlias = _typing.Literal["watermark"]  # noqa: Y015
     _WhichOneofArgType__watermark: _TypeAlias = _typing.Literal["_watermark", b"_watermark"]  # noqa: Y015
@@ -1915,6 +1919,7 @@ class TellSlice(_message.Message):
     BEHIND_FIELD_NUMBER: _builtins.int
     CHANGING_FIELD_NUMBER: _builtins.int
     LOST_FIELD_NUMBER: _builtins.int
+    EMPTY_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     status: _builtins.int
     """A value of ReplyStatus."""
@@ -1949,6 +1954,10 @@ class TellSlice(_message.Message):
     def changing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The tokens that are latched exclusively, or whose keys have just been deleted."""
 
+    @_builtins.property
+    def empty(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """With `survey`: partitions that hold no record with the `head`."""
+
     def __init__(
         self,
         *,
@@ -1965,10 +1974,11 @@ class TellSlice(_message.Message):
         behind: _builtins.bool = ...,
         changing: _abc.Iterable[_builtins.int] | None = ...,
         lost: _builtins.bool = ...,
+        empty: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind", b"behind", "changing", b"changing", "digest", b"digest", "id", b"id", "key", b"key", "lasts", b"lasts", "looked", b"looked", "lost", b"lost", "place", b"place", "record", b"record", "state", b"state", "status", b"status", "xor", b"xor"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind", b"behind", "changing", b"changing", "digest", b"digest", "empty", b"empty", "id", b"id", "key", b"key", "lasts", b"lasts", "looked", b"looked", "lost", b"lost", "place", b"place", "record", b"record", "state", b"state", "status", b"status", "xor", b"xor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,7 +6,8 @@ ends a range with an ordinary cursor, so the caller sees the pages of an ordinar
 resume after any of them.
 
 The first range is narrow. Each finished range shows how densely the keys lie, and later ranges are
-sized to fit into their buffers, so that they do not wait for the caller to reach them.
+sized to fit into their buffers, so that they do not wait for the caller to reach them. The rest of a
+keyspace that the node calls sparse is one range.
 
 Invariants:
 - At most `RANGES` ranges are open. Each holds or awaits at most `_PAGES` pages with entries.
@@ -209,7 +210,7 @@ class ReadAhead:
             width = (span.end - span.first) / max(span.fullness, 1 / _GROWTH)
             # Throttled ranges are read one by one, so dividing them only adds round trips.
             most = _TOKENS if page.throttled else _MAX_WIDTH
-            self._width = max(_MIN_WIDTH, min(int(width), most))
+            self._width = _TOKENS if page.sparse else max(_MIN_WIDTH, min(int(width), most))
         if span.pages and not page.entries:
             # An empty page takes no place in the buffer, so a sparse range never has to pause.
             last = span.pages[-1]

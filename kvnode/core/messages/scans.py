@@ -99,6 +99,8 @@ class SliceRequest(NamedTuple):
     """
     relays_hints: bool = False
     """Whether the receiver is a fallback node, which must pass the range's hints on instead."""
+    is_survey: bool = False
+    """Whether to report only the empty partitions (kvnode.core.requests.scan.survey)."""
 
 
 class SliceResponse(NamedTuple):
@@ -141,6 +143,8 @@ class SliceResponse(NamedTuple):
     """The tokens that a command may be replacing (kvnode.core.requests.scan.changing_keys)."""
     is_lost: bool = False
     """Whether the response covers a range that no replica can vouch for."""
+    empty: tuple[Partition, ...] = ()
+    """For a survey, partitions in which the replica has no matching record."""
 
 
 def refuse_slice(request: SliceRequest | SliceResponse, status: Status) -> SliceResponse:
@@ -210,6 +214,8 @@ class ListResult(NamedTuple):
     """Whether the page is of one key, and was read under that key's latch."""
     is_own_copy: bool = False
     """As in `GetResult`."""
+    is_sparse: bool = False
+    """Whether the keyspace has so few records that dividing its scan would only add requests."""
 
 
 @dataclass(slots=True)

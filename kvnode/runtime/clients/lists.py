@@ -41,6 +41,7 @@ async def encode_page(request: ScanRequest, result: ScanResult) -> kv_pb2.ListRe
     if not request.collection and (request.first_token or request.end_token):
         response.in_token_range = True
         response.ends_token_range, response.throttled = result.is_at_end_token, result.is_throttled
+        response.sparse = result.is_sparse
         response.latched = result.is_latched
     for at in range(0, len(result.rows), STEP_ROWS):
         if at:

@@ -204,6 +204,7 @@ class ScanResult(NamedTuple):
     """
     is_at_end_token: bool = False
     is_throttled: bool = False
+    is_sparse: bool = False
     is_latched: bool = False
     is_own_copy: bool = False
 

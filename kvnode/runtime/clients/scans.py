@@ -95,6 +95,7 @@ def scan_result(validator: Validator, scan: ClientList, page: ListResult) -> Sca
         _token_of(page.place),
         is_at_end_token=b"" < scan.stop <= page.place,
         is_throttled=page.is_throttled,
+        is_sparse=page.is_sparse,
         is_latched=page.is_latched,
         is_own_copy=page.is_own_copy,
     )

@@ -26,7 +26,7 @@ def encode_slice_request(row: peer_pb2.AskKeys, request: SliceRequest) -> None:
     row.slice.records, row.slice.alone = request.with_records, request.is_only_replica
     row.slice.brief, row.slice.entries_only = request.is_digest_only, span.is_entries_only
     row.slice.hides_members, row.slice.xor = span.hides_members, request.xor
-    row.slice.relays_hints = request.relays_hints
+    row.slice.relays_hints, row.slice.survey = request.relays_hints, request.is_survey
     if span.watermark is not None:
         row.slice.watermark = span.watermark
 
@@ -55,6 +55,7 @@ def decode_slice_request(row: peer_pb2.AskKeys) -> SliceRequest:
         is_digest_only=fields.brief,
         xor=fields.xor,
         relays_hints=fields.relays_hints,
+        is_survey=fields.survey,
     )
 
 
@@ -73,6 +74,8 @@ def encode_slice(row: peer_pb2.TellSlice, response: SliceResponse) -> None:
     row.record.extend(response.records)
     if response.changing:
         row.changing.extend(response.changing)
+    if response.empty:
+        row.empty.extend(response.empty)
     if response.is_lost:
         row.lost = True
     row.digest, row.xor, row.behind = response.digest, response.xor, response.is_behind
@@ -112,4 +115,5 @@ def decode_slice(row: peer_pb2.TellSlice) -> SliceResponse:
         row.behind,
         tuple(row.changing),
         row.lost,
+        tuple(map(Partition, row.empty)),
     )

@@ -26,6 +26,7 @@ class _RecordingReader:
 
     def __init__(self, node: Node, sent: list[Envelope]) -> None:
         self._slices, self._sent = node.slices, sent
+        self.is_sparse = node.slices.is_sparse
 
     def on_request(self, peer: int, request: SliceRequest, out: Outbox) -> None:
         self._sent.append(Envelope(peer, peer, request))

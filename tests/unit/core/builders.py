@@ -103,7 +103,7 @@ def topology(count: int = 3, **changes: Any) -> Topology:
     return Topology.initial(
         cluster_id=b"c" * 16,
         name="test",
-        partitions=16,
+        partitions=changes.pop("partitions", 16),
         members=[
             Member(id=NodeId(f"n{number}"), number=number, address=f"127.0.0.1:{7000 + number}")
             for number in range(1, count + 1)

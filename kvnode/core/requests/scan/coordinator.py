@@ -44,6 +44,7 @@ from kvnode.core.constants import (
 from kvnode.core.keys import (
     CACHE_LOCK_AT,
     CACHE_LOCK_MARK,
+    Partition,
     StorageKey,
     is_cache_lock,
     is_entry,
@@ -97,6 +98,7 @@ from kvnode.core.requests.scan.merging import (
 )
 from kvnode.core.requests.scan.page import PagePart, ScanPage
 from kvnode.core.requests.scan.slices import SliceReader
+from kvnode.core.requests.scan.survey import SPARSE_PARTITIONS, Survey
 from kvnode.core.ring.quorums import Quorum, Scope, are_met, read_quorums
 from kvnode.core.ring.topology import Consistency
 from kvnode.core.settings import Limits
@@ -140,7 +142,7 @@ class ScanCoordinator:
     __slots__ = (
         "_cluster_key", "_coordinator", "_is_busy", "_latched", "_now", "_out", "_pages",
         "_parts", "_probes", "_queued", "_reads", "_replica", "_slices",
-        "_throttled_until", "_unread", "_waiting", "_wall_ms",
+        "_surveys", "_throttled_until", "_unread", "_waiting", "_wall_ms",
     )  # fmt: skip
 
     def __init__(
@@ -165,6 +167,8 @@ class ScanCoordinator:
         """The pages that have not started, because `PAGES_MAX` others were in progress."""
         self._parts: dict[int, tuple[ScanPage, PagePart]] = {}
         """The per-partition parts of scan pages that are waiting for owners, by request id."""
+        self._surveys: dict[int, ScanPage] = {}
+        """The pages that have a survey, by its request id."""
         self._reads: dict[int, tuple[PagePart, StorageKey]] = {}
         """The keys for which a scan has a quorum read or a probe in flight, by the read's id."""
         self._unread: deque[tuple[PagePart, StorageKey]] = deque()
@@ -209,10 +213,14 @@ class ScanCoordinator:
             elif self._queued or len(self._pages) >= PAGES_MAX:
                 self._queued[self._new_page(event.session, request)] = None
             else:
-                self._start(self._new_page(event.session, request))
+                self._start_for_client(event.session, request)
 
     def on_response(self, node: NodeNumber, response: SliceResponse) -> None:
         """Handle an owner's response with the keys of a scanned range."""
+        if (page := self._surveys.get(response.id)) and page.survey:
+            if not (response.is_behind or self._why_ignored(node, response, page.request)):
+                page.survey.add(node, response.empty)
+            return
         page, part = self._parts.get(response.id, (None, None))
         if page is None or part is None:
             return
@@ -242,6 +250,7 @@ class ScanCoordinator:
         """Restart the outstanding requests of all scans, because the topology has changed."""
         for page in list(self._pages):
             self._drop_parts(page)
+            self._end_survey(page)
             self._start(page)
 
     def _start_queued(self) -> None:
@@ -249,7 +258,12 @@ class ScanCoordinator:
             page = next(iter(self._queued))
             del self._queued[page]
             # The wait must not use up the time that a page has for reading.
-            self._start(self._new_page(page.session, page.request))
+            self._start_for_client(page.session, page.request)
+
+    def _start_for_client(self, session: int, request: ClientList) -> None:
+        page = self._new_page(session, request)
+        self._start_survey(page)
+        self._start(page)
 
     def _new_page(self, session: int, request: ClientList) -> ScanPage:
         return ScanPage(session, request, self._now, self._round_trip_us(request))
@@ -263,6 +277,25 @@ class ScanCoordinator:
         else:
             page.request = self._with_current_quorum(page.request)
             self._advance(page)
+
+    def _start_survey(self, page: ScanPage) -> None:
+        """Ask all nodes for their empty partitions, if the page may have many."""
+        span, topology = page.request.span, self._replica.topology
+        page.is_sparse = not span.end and self._slices.is_sparse(span)
+        if page.is_sparse and page.partitions_left(topology.partition_bits) >= SPARSE_PARTITIONS:
+            page.survey = Survey(self._replica.request_ids.next(CLIENT_SCAN_TAG))
+            self._surveys[page.survey.id] = page
+            request = SliceRequest(
+                page.survey.id, Partition(0), span, limit=0, max_bytes=0,
+                with_records=False, is_only_replica=False, is_survey=True,
+            )  # fmt: skip
+            for node in filter(self._is_linked, (each.number for each in topology.members)):
+                self._send_request(node, request)
+
+    def _end_survey(self, page: ScanPage) -> None:
+        if page.survey is not None:
+            del self._surveys[page.survey.id]
+            page.survey = None
 
     def _round_trip_us(self, request: ClientList) -> int:
         """Return the longest round trip to the other regions that a scan may wait for, or 0."""
@@ -330,6 +363,11 @@ class ScanCoordinator:
             for partition, span in page.next_parts(topology.partition_bits)
         ]
         for part in page.parts:
+            # The last part is always read, so that a turn never runs one step after another.
+            is_last = part is page.parts[-1]
+            if page.survey and not is_last and page.survey.is_empty(part.partition, part.quorums):
+                part.rows = {}
+                continue
             part.id = self._replica.request_ids.next(CLIENT_SCAN_TAG)
             self._parts[part.id] = (page, part)
         for part in page.parts:
@@ -379,6 +417,7 @@ class ScanCoordinator:
 
     def _answer(self, page: ScanPage) -> None:
         self._drop_parts(page)
+        self._end_survey(page)
         del (self._queued if page in self._queued else self._pages)[page]
         failure = page.failure
         if failure is not None and page.has_moved and failure.code not in _PERMANENT_ERRORS:

@@ -44,6 +44,7 @@ from kvnode.core.messages.scans import (
 )
 from kvnode.core.requests.scan.hinted_range import HintedRange
 from kvnode.core.requests.scan.merging import digest_of, record_row
+from kvnode.core.requests.scan.survey import Survey
 from kvnode.core.ring.quorums import Quorum
 from kvnode.core.typed_keys import type_in
 
@@ -264,9 +265,31 @@ class ScanPage:
     """One scan page in progress."""
 
     __slots__ = (
-        "_bytes", "_first", "_hard_end", "_held", "_last", "_records_per_key", "_soft_end", "count",
-        "ends_at", "failure", "is_remote", "is_small", "latched_reads", "left_out", "listed",
-        "parts", "place", "request", "session", "step_began", "step_keys", "weak_until", "width",
+        "_bytes",
+        "_first",
+        "_hard_end",
+        "_held",
+        "_last",
+        "_records_per_key",
+        "_soft_end",
+        "count",
+        "ends_at",
+        "failure",
+        "is_remote",
+        "is_small",
+        "is_sparse",
+        "latched_reads",
+        "left_out",
+        "listed",
+        "parts",
+        "place",
+        "request",
+        "session",
+        "step_began",
+        "step_keys",
+        "survey",
+        "weak_until",
+        "width",
     )  # fmt: skip
 
     def __init__(
@@ -302,6 +325,8 @@ class ScanPage:
         """The number of keys that are being read again under their latches."""
         self.left_out: list[NodeNumber] = []
         """The owners that the page has tried to do without. It still avoids the last of them."""
+        self.is_sparse = False
+        self.survey: Survey | None = None
         self.step_began = now
         self.step_keys = SLICE_KEYS
         """The maximum number of records that one step (round of requests) of the scan examines."""
@@ -341,6 +366,11 @@ class ScanPage:
     def _is_complete(self) -> bool:
         """Whether the page has reached the end of its range, is full, or has failed."""
         return self.place == self._last or self.failure is not None or self.is_full
+
+    def partitions_left(self, bits: int) -> int:
+        """Return about how many partitions a page of a whole keyspace has yet to read."""
+        end = partition_of_key(StorageKey(self._last), bits) if self._last else 1 << bits
+        return end - partition_of_key(StorageKey(self.place), bits)
 
     def next_parts(self, bits: int) -> list[tuple[Partition, KeyRange]]:
         """Return the partitions that the next step of the scan reads, each with its key range."""
@@ -464,7 +494,10 @@ class ScanPage:
         resume.
         """
         place = self.request.stop if self.place == self._last else self.place
-        return ListResult(self.request.id, tuple(self.listed), self.count, place, is_throttled)
+        listed = tuple(self.listed)
+        return ListResult(
+            self.request.id, listed, self.count, place, is_throttled, is_sparse=self.is_sparse
+        )
 
     @property
     def _capacity(self) -> int:

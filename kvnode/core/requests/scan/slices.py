@@ -50,6 +50,7 @@ from kvnode.core.requests.latches.table import LatchTable
 from kvnode.core.requests.scan.changing_keys import just_deleted_tokens, latched_tokens
 from kvnode.core.requests.scan.gaps import GAP_RECORDS, Gaps
 from kvnode.core.requests.scan.merging import digest_of
+from kvnode.core.requests.scan.survey import SPARSE_PARTITIONS, SURVEY_READS, empty_partitions
 from kvnode.core.requests.scan.tree_check import TreeCheck, xor_of_records
 from kvnode.core.tasks.runner import Runner, TaskGroup
 from kvnode.core.tasks.steps import Sleep, Steps
@@ -83,6 +84,11 @@ class SliceReader:
         if not 0 <= request.partition < 1 << bits or len(self._tasks) >= SLICES_MAX:
             out.send(peer, refuse_slice(request, Status.REFUSED_LOAD))
             return
+        if request.is_survey:
+            empty = empty_partitions(self._replica, self._runner, request.span, reads=SURVEY_READS)
+            response = refuse_slice(request, Status.DONE)
+            out.send(peer, response._replace(empty=empty, is_behind=self._replica.is_behind))
+            return
         first, last = partition_bounds(request.partition, bits)
         span, limit = request.span, max(1, min(request.limit, SLICE_KEYS))
         start, end = max(first, span.start), min(span.end or last or b"", last or span.end)
@@ -90,6 +96,11 @@ class SliceReader:
             request = request._replace(span=span._replace(start=start, end=end), limit=limit)
         serve = self._relay.relay_range if request.relays_hints else self._serve
         self._tasks.start(object(), serve(peer, request))
+
+    def is_sparse(self, span: KeyRange) -> bool:
+        """Return whether this node has few records of a keyspace where a range begins."""
+        empty = empty_partitions(self._replica, self._runner, span, reads=1)
+        return len(empty) >= SPARSE_PARTITIONS
 
     def _serve(self, peer: NodeNumber, request: SliceRequest) -> Steps[None]:
         span, was_behind = request.span, self._replica.is_behind

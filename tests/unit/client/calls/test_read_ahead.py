@@ -28,7 +28,7 @@ class Nodes:
     engine = SimpleNamespace(router=SimpleNamespace(owners_of=[()]))
 
     def __init__(self):
-        self.is_busy = False
+        self.is_busy = self.is_sparse = False
         self.fails_from = None
         self.in_flight = self.most_in_flight = self.returned = 0
         self._chance = Random(2)
@@ -52,6 +52,7 @@ class Nodes:
             next=keys[_PAGE] if len(keys) > _PAGE else stop,
             ends_token_range=bool(stop) and len(keys) <= _PAGE,
             throttled=self.is_busy,
+            sparse=self.is_sparse,
         )
         if request.what != pb.LIST_COUNT:
             page.entries.extend(pb.ListEntry(key=key) for key in keys[:_PAGE])
@@ -103,6 +104,12 @@ async def test_the_cursor_of_every_page_resumes_right_after_it(nodes):
 
 async def test_a_busy_cluster_gets_one_request_at_a_time(nodes):
     nodes.is_busy = True
+    assert await keys(nodes) == TOKENS
+    assert nodes.most_in_flight == 1
+
+
+async def test_the_rest_of_a_sparse_keyspace_is_one_range(nodes):
+    nodes.is_sparse = True
     assert await keys(nodes) == TOKENS
     assert nodes.most_in_flight == 1
 

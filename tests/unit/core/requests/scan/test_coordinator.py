@@ -97,7 +97,7 @@ def test_an_empty_keyspace_is_listed_in_few_steps() -> None:
     requested = [
         message for _, to, message in cluster.sent if isinstance(message, SliceRequest) and to > 0
     ]
-    assert len(requested) == 2 * 1_024
+    assert len(requested) < 50
     assert all(request.id & TAG_MASK == CLIENT_SCAN_TAG for request in requested)
 
 
