@@ -6,8 +6,8 @@ ends a range with an ordinary cursor, so the caller sees the pages of an ordinar
 resume after any of them.
 
 The first range is narrow. Each finished range shows how densely the keys lie, and later ranges are
-sized to fit into their buffers, so that they do not wait for the caller to reach them. The rest of a
-keyspace that the node calls sparse is one range.
+sized to fit into their buffers, so that they do not wait for the caller to reach them. The rest of
+a keyspace that the node calls sparse is one range.
 
 Invariants:
 - At most `RANGES` ranges are open. Each holds or awaits at most `_PAGES` pages with entries.

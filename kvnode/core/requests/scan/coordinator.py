@@ -98,7 +98,7 @@ from kvnode.core.requests.scan.merging import (
 )
 from kvnode.core.requests.scan.page import PagePart, ScanPage
 from kvnode.core.requests.scan.slices import SliceReader
-from kvnode.core.requests.scan.survey import SPARSE_PARTITIONS, Survey
+from kvnode.core.requests.scan.survey import Survey, worthwhile
 from kvnode.core.ring.quorums import Quorum, Scope, are_met, read_quorums
 from kvnode.core.ring.topology import Consistency
 from kvnode.core.settings import Limits
@@ -282,7 +282,8 @@ class ScanCoordinator:
         """Ask all nodes for their empty partitions, if the page may have many."""
         span, topology = page.request.span, self._replica.topology
         page.is_sparse = not span.end and self._slices.is_sparse(span)
-        if page.is_sparse and page.partitions_left(topology.partition_bits) >= SPARSE_PARTITIONS:
+        least = worthwhile(topology.partitions)
+        if page.is_sparse and page.partitions_left(topology.partition_bits) >= least:
             page.survey = Survey(self._replica.request_ids.next(CLIENT_SCAN_TAG))
             self._surveys[page.survey.id] = page
             request = SliceRequest(

@@ -50,7 +50,7 @@ from kvnode.core.requests.latches.table import LatchTable
 from kvnode.core.requests.scan.changing_keys import just_deleted_tokens, latched_tokens
 from kvnode.core.requests.scan.gaps import GAP_RECORDS, Gaps
 from kvnode.core.requests.scan.merging import digest_of
-from kvnode.core.requests.scan.survey import SPARSE_PARTITIONS, SURVEY_READS, empty_partitions
+from kvnode.core.requests.scan.survey import SURVEY_READS, empty_partitions, worthwhile
 from kvnode.core.requests.scan.tree_check import TreeCheck, xor_of_records
 from kvnode.core.tasks.runner import Runner, TaskGroup
 from kvnode.core.tasks.steps import Sleep, Steps
@@ -100,7 +100,7 @@ class SliceReader:
     def is_sparse(self, span: KeyRange) -> bool:
         """Return whether this node has few records of a keyspace where a range begins."""
         empty = empty_partitions(self._replica, self._runner, span, reads=1)
-        return len(empty) >= SPARSE_PARTITIONS
+        return len(empty) >= worthwhile(self._replica.topology.partitions)
 
     def _serve(self, peer: NodeNumber, request: SliceRequest) -> Steps[None]:
         span, was_behind = request.span, self._replica.is_behind

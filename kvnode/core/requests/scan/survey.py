@@ -29,9 +29,12 @@ from kvnode.core.tasks.runner import Runner
 
 SURVEY_READS = 16
 """The most reads of the store with which a node answers a survey."""
-SPARSE_PARTITIONS = 8
-"""A keyspace is sparse if the first of those reads passes this many empty partitions."""
 _RECORDS_PER_READ = 16
+
+
+def worthwhile(partitions: int) -> int:
+    """Return how many empty partitions, of this many in all, are worth a survey."""
+    return max(2, min(8, partitions // 8))
 
 
 def empty_partitions(
