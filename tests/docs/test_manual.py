@@ -77,23 +77,29 @@ def rows_of(text: str) -> list[dict[str, str]]:
 
 
 @pytest.mark.parametrize(
-    ("heading", "peer"), [("etcd", "etcd"), ("Redis with Sentinel", "sentinel")]
+    ("load", "heading", "peer"),
+    [
+        ("processes", "etcd", "etcd"),
+        ("load generator", "etcd", "etcd"),
+        ("callers", "Redis with Sentinel", "sentinel"),
+    ],
 )
 def test_each_figure_of_the_readme_is_one_cell_of_the_linked_results_and_names_its_load(
-    heading: str, peer: str
+    load: str, heading: str, peer: str
 ) -> None:
     blocks = (ROOT / "README.md").read_text().split("\n\n")
-    (table,) = (block for block in blocks if f"| kvnode | {heading} |\n" in block)
+    (table,) = (block for block in blocks if f"| {load} | kvnode | {heading} |\n" in block)
     parts = (ROOT / "bench/results/README.md").read_text().split("\n## ")
     sections = {anchor(part.partition("\n")[0]): part for part in parts}
     rows = rows_of(table)
-    assert 0 < len(rows) <= 8
+    assert 0 < len(rows) <= 9
     for row in rows:
-        (link,) = re.findall(r"\(bench/results/README.md#(.+)\)", row["measurement"])
+        title = next(iter(row.values()))
+        (link,) = re.findall(r"\(bench/results/README.md#(.+)\)", title)
         assert ("native" in row.get("load generator", "")) == ("native" in link)
         columns = []
         for store, figure in (("kvnode", row["kvnode"]), (peer, row[heading])):
-            is_failure = row["measurement"].startswith(("[failed", "[jobs queued twice"))
+            is_failure = title.startswith(("[failed", "[jobs queued twice"))
             assert re.fullmatch(r"[\d,]+ of [\d,]+" if is_failure else r"[\d,]+(\.\d+)?", figure)
             results = [each for each in rows_of(sections[link]) if each["store"] == store]
             columns.append({name for each in results for name in each if each[name] == figure})

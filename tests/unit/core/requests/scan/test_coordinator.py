@@ -497,7 +497,7 @@ def test_the_members_of_large_keys_make_a_scan_of_keys_repeat_no_partition() -> 
 
     def note(_sender: int, _receiver: int, message: object) -> bool:
         for each in getattr(message, "requests", [message]):
-            if isinstance(each, SliceRequest):
+            if isinstance(each, SliceRequest) and not each.is_survey:
                 partitions[each.id] = each.partition
         return False
 
