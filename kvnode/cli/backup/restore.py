@@ -194,9 +194,10 @@ async def _resume_point(
         why = f"is not empty: its key {key} holds data that is not in the backup. Restore"
         if found.is_tombstone:
             why = (
-                f"still holds the tombstone of a deleted key ({key}), and tombstones would hide "
-                "restored values. Nodes remove them a minute or two after the delete if all "
-                "replicas are up (see `kvnode why-not-reaped`). Try again then, or restore"
+                f"still holds the tombstone of a deleted key ({key}) or of one of its members, and "
+                "tombstones would hide restored values. Nodes remove them a minute or two after "
+                "the delete if all replicas are up (see `kvnode why-not-reaped`). If you have "
+                "deleted all keys, try again then. Otherwise restore"
             )
     else:
         if point.has_all_values or point.has_marker or not point.has_values:

@@ -84,6 +84,14 @@ def after_missing_entries(keyspace: kvclient.Keyspace, arguments: Arguments) -> 
             _note(f"--in does not read the {key_type.label} {name}: `{prints}` prints its members")
 
 
+def after_empty_range(keyspace: kvclient.Keyspace, arguments: Arguments) -> None:
+    """Point out a plain key that has the name of a collection in which nothing was found."""
+    with suppress(kvclient.KVError):
+        if keyspace.ttl(arguments.collection, timeout=SEARCH_IF_EMPTY_S) is not None:
+            name = _quoted(arguments.collection)
+            _note(f"there is a key named {name}: `{_command(f'get {name}', arguments)}` prints it")
+
+
 def _first(listing: Callable[[], Iterator[bytes]], limit_s: float) -> bytes | None:
     """Return the first name of a listing, or None if it is empty or cannot be read.
 

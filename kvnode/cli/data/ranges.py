@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
-from kvnode.cli.data import members
+from kvnode.cli.data import members, notes
 from kvnode.cli.data.requests import opened_keyspace
 from kvnode.cli.errors import UsageError
 
@@ -40,6 +40,8 @@ def show(arguments: Arguments) -> int:
             _print_members(keyspace, key_type, arguments)
         elif arguments.delete:
             print(f"deleted {terminal.count(found, 'key')}")
+        elif not found:
+            notes.after_empty_range(keyspace, arguments)
     return 0
 
 

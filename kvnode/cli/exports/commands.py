@@ -64,7 +64,8 @@ def _import(parser: Parser) -> None:
     )
     parser.add_argument(
         "--no-header", action="store_true",
-        help="the table's first row is data, and its columns are called 1, 2 and so on",
+        help="the table's first row is data, and its columns are called 1, 2 and so on; "
+        "--key 0 uses the row numbers as keys",
     )  # fmt: skip
     parser.add_argument(
         "--pairs", action="store_true",

@@ -22,6 +22,8 @@ from kvproto.text.formatting import listed
 
 TITLE_LINES = 20
 """The number of lines at the start of a file that are searched for the header."""
+ROW_NUMBER = "0"
+"""In a table without a header, `--key` can name this column, which numbers the rows."""
 _SEPARATORS = ",;\t|"
 _RULE = re.compile(r"[-+|: ─-╿]*(---|───)[-+|: ─-╿]*")
 """Matches the rule (such as `----+----`) that a database shell draws under a table's header."""
@@ -115,9 +117,14 @@ def _numbered_header(head: Sequence[str], options: Options) -> Header:
         raise BadLine(1, f"several characters could separate the columns: add {choices}")
     _, width = shapes[separators[0]]
     header = Header(1, above, separators[0], [str(number + 1) for number in range(width)])
-    if missing_column(header.names, options):
+    if missing_column(column_names(header, options), options):
         raise BadLine(1, f"the columns are numbered 1 to {width}: pass {_headerless_flags(header)}")
     return header
+
+
+def column_names(header: Header, options: Options) -> list[str]:
+    """Return the names of a table's columns, with that of the row numbers if they are the keys."""
+    return header.names + [ROW_NUMBER] * (options.no_header and options.key == ROW_NUMBER)
 
 
 def _usual_shape(lines: Sequence[str], separator: str, options: Options) -> tuple[int, int]:

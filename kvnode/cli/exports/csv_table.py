@@ -14,9 +14,17 @@ from itertools import chain
 from typing import IO
 
 from kvnode.cli.exports.columns import Columns, normalized
-from kvnode.cli.exports.csv_header import TITLE_LINES, Header, find_header, reader
+from kvnode.cli.exports.csv_header import (
+    ROW_NUMBER,
+    TITLE_LINES,
+    Header,
+    column_names,
+    find_header,
+    reader,
+)
 from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import FIELDS, TYPED_FIELDS, BadLine, BadRow, Row, fields_of
+from kvnode.cli.exports.seen_keys import DistinctKeys
 from kvnode.cli.exports.source import LINE_MAX
 from kvnode.cli.exports.spreadsheet import guarded, hides_formula, unguarded
 
@@ -102,10 +110,10 @@ class _Table:
         self._notes = notes
         self._has_export_header = set(FIELDS) <= set(map(normalized, header.names))
         try:
-            self._columns = Columns(header.names, options, notes)
+            self._columns = Columns(column_names(header, options), options, notes)
         except BadRow as error:
             raise BadLine(header.first_line, str(error)) from None
-        self._names = self._columns.names
+        self._names = self._columns.names[: len(header.names)]
 
     def rows(self, lines: Iterable[str]) -> Iterator[Row]:
         """Yield the table's rows. Raises BadLine at the first invalid line."""
@@ -113,14 +121,18 @@ class _Table:
         table = reader(
             lines, header.separator, self._options, strict=True, skipinitialspace=header.is_spaced
         )
+        distinct = DistinctKeys(
+            f"choose a unique column, or number the rows with --no-header --key {ROW_NUMBER}"
+        )
         line = header.last_line + 1
         try:
             for cells in table:
                 if self._is_data(cells, count):
                     if header.last_line + table.line_num > line:
                         self._note_swallowed_rows(cells)
-                    yield self._columns.row(self._record(cells))
                     count += 1
+                    row = self._columns.row(self._record(cells, count))
+                    yield distinct.checked(row) if self._options.no_header else row
                 line = header.last_line + table.line_num + 1
         except BadRow as error:
             raise BadLine(line, str(error)) from None
@@ -160,7 +172,7 @@ class _Table:
         self._notes.add("rows that repeat the header were not imported")
         return False
 
-    def _record(self, cells: list[str]) -> dict[str, str]:
+    def _record(self, cells: list[str], number: int) -> dict[str, str]:
         width = len(self._names)
         model = "the usual row" if self._options.no_header else "the header"
         if any(map(str.strip, cells[width:])):
@@ -172,7 +184,7 @@ class _Table:
         if len(cells) < width:
             self._notes.add(f"some rows are shorter than {model}; their last cells are empty")
             cells += [""] * (width - len(cells))
-        record = dict(zip(self._names, cells, strict=False))
+        record = dict(zip(self._columns.names, [*cells[:width], str(number)], strict=False))
         for name in self._columns.used:
             record[name] = self._text(record[name], name)
         return record

@@ -18,6 +18,7 @@ from kvnode.cli.exports.json_values import Number, decode_at, encode, quoted
 from kvnode.cli.exports.mongodb import ID_FIELD
 from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import KEY, VALUE, BadLine, BadRow, Row, fields_of
+from kvnode.cli.exports.seen_keys import DistinctKeys
 from kvnode.cli.exports.source import LINE_MAX
 
 _NOISE = re.compile(r"[\x00-\x08\x0e-\x1f]")
@@ -31,6 +32,8 @@ _LONGEST_TOKEN = len(r"\ud83d\ude00")
 the buffer may only mean that more input is needed.
 """
 _PAIRS_ADVICE = "But if each field is a key with its value, pass --pairs instead"
+_ROWS_ADVICE = "if each object is a row, omit --pairs, and choose the key with --key COLUMN"
+_ID_ADVICE = f"to store each document under its id, pass --key {ID_FIELD}"
 
 
 def encode_row(row: Row) -> str:
@@ -52,13 +55,16 @@ def read(chunks: Iterable[str], options: Options, notes: Notes) -> Iterator[Row]
     """
     scanner = _Scanner(iter(chunks), has_pairs=options.pairs)
     columns_for = lru_cache(partial(Columns, options=options, notes=notes))
+    distinct = DistinctKeys(_ROWS_ADVICE if options.pairs else _ID_ADVICE)
     try:
         for record in scanner.objects():
             try:
                 columns = columns_for(tuple(record))
             except BadRow as error:
                 raise BadRow(f"{error}{'' if scanner.item else _layout_advice(record)}") from None
-            yield columns.row(record)
+            row = columns.row(record)
+            is_doubtful = options.pairs or (options.is_export and ID_FIELD in record)
+            yield distinct.checked(row) if is_doubtful else row
     except (BadRow, RecursionError) as error:
         why = str(error) if isinstance(error, BadRow) else "the JSON is nested too deeply"
         item = f"item {scanner.item:,} of the array: " if scanner.item else ""
@@ -66,11 +72,13 @@ def read(chunks: Iterable[str], options: Options, notes: Notes) -> Iterator[Row]
 
 
 def _layout_advice(record: dict[str, Any]) -> str:
+    if ID_FIELD in record:
+        return ""
     for name, value in record.items():
         if isinstance(value, list) and value and isinstance(value[0], dict):
             nested = f"If the rows are in {name[:40]!r}, extract that array first, as with jq"
             return f". {nested}. {_PAIRS_ADVICE}"
-    return "" if ID_FIELD in record else f". {_PAIRS_ADVICE}"
+    return f". {_PAIRS_ADVICE}"
 
 
 class _Scanner:

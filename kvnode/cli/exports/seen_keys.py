@@ -9,6 +9,9 @@ from __future__ import annotations
 from collections import defaultdict
 from hashlib import blake2b
 
+from kvnode.cli.exports.rows import BadRow, Row
+from kvproto.text.formatting import printable
+
 
 class SeenKeys:
     """A set of keys, each with its collection."""
@@ -29,6 +32,27 @@ class SeenKeys:
             return False
         hashes += rest
         return True
+
+
+class DistinctKeys:
+    """Refuses a row that would replace another, in a file that has not named its key column.
+
+    Such a file's keys come from a column that an error message has suggested, so a repeated key
+    usually means that it is the wrong one.
+    """
+
+    def __init__(self, advice: str) -> None:
+        self._advice, self._keys, self._pairs = advice, SeenKeys(), SeenKeys()
+
+    def checked(self, row: Row) -> Row:
+        """Return a row, or raise BadRow if an earlier one has its key and another value."""
+        is_new_pair = self._pairs.add(row.key, row.value)
+        if not self._keys.add(b"", row.key) and is_new_pair:
+            key = printable(row.key[:40])
+            raise BadRow(
+                f"an earlier row also has the key '{key}', and would be lost: {self._advice}"
+            )
+        return row
 
 
 def _hashed(collection: bytes, key: bytes) -> tuple[bytes, bytes]:

@@ -36,6 +36,13 @@ def run(seeds, capfd):
     return call
 
 
+@pytest.mark.parametrize("name", ["plain", "absent"])
+def test_an_empty_range_points_out_a_key_of_that_name(seeds, capfd, name):
+    assert main(["range", name, "--seeds", seeds]) == 0
+    output = capfd.readouterr()
+    assert not output.out and (f"kvnode get {name}" in output.err) == (name == "plain")
+
+
 @pytest.mark.parametrize("command", ["get", "range"])
 def test_each_member_is_a_line(run, command):
     assert sorted(run(f"{command} hash")) == ["f\t1\\x09\\xff", "g\t"]

@@ -85,6 +85,25 @@ def test_following_the_advice_imports_every_row(content, expected):
     assert imported(content, advice(content)) == expected
 
 
+def test_a_table_without_a_unique_column_is_imported_by_row_numbers():
+    content = "30,64,1\n\n30,62,3\n"
+    flags = advice(content, advice(content))
+
+    assert imported(content, flags) == {
+        "1": '{"1":"30","2":"64","3":"1","0":"1"}', "2": '{"1":"30","2":"62","3":"3","0":"2"}'
+    }  # fmt: skip
+
+
+@pytest.mark.parametrize("fields", ['"scores":[{"a":%d}]', '"key":"theme","value":%d'])
+def test_documents_that_resemble_another_layout_are_imported_by_their_ids(fields):
+    documents = {f"d{n}": f'{{"_id":"d{n}",{fields % n}}}' for n in range(2)}
+    content = "\n".join(documents.values())
+
+    assert imported(content, advice(content)) == documents
+    with pytest.raises(BadLine):
+        imported(content, "--pairs")
+
+
 def test_the_separator_of_a_table_without_a_header_is_not_guessed():
     content, flags = "a\t1,5\nb\t2,5\n", "--no-header --key 1 --value 2"
 
