@@ -36,8 +36,8 @@ def test_typed_keys_survive_rebalancing_a_restore_and_an_import(tmp_path):
         with pytest.raises(kvclient.WrongType):
             carts.get("queue")
         assert "sorted_set\tranking\n" in run(cluster, "keys", "--types", "--keyspace", "carts")
-        explained = run(cluster, "get", "queue", "--explain", "--keyspace", "carts", status=1)
-        assert "the key holds a list" in explained
+        explained = run(cluster, "get", "queue", "--explain", "--keyspace", "carts", status=2)
+        assert "is a list" in explained
         assert run(cluster, "ttl", "hash", "--keyspace", "carts").strip().isdecimal()
 
         cluster.kill("n2")

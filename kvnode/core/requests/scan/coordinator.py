@@ -279,7 +279,7 @@ class ScanCoordinator:
             self._advance(page)
 
     def _start_survey(self, page: ScanPage) -> None:
-        """Ask all nodes for their empty partitions, if the page may have many."""
+        """Ask this region's nodes for their empty partitions, if the page may have many."""
         span, topology = page.request.span, self._replica.topology
         page.is_sparse = not span.end and self._slices.is_sparse(span)
         least = worthwhile(topology.partitions)
@@ -291,7 +291,8 @@ class ScanCoordinator:
                 with_records=False, is_only_replica=False, is_survey=True,
             )  # fmt: skip
             for node in filter(self._is_linked, (each.number for each in topology.members)):
-                self._send_request(node, request)
+                if not topology.is_remote(self._replica.number, node):
+                    self._send_request(node, request)
 
     def _end_survey(self, page: ScanPage) -> None:
         if page.survey is not None:
