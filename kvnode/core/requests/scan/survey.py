@@ -1,8 +1,8 @@
 """Lets a scan of a small keyspace skip its empty partitions.
 
 Reading a partition costs about as much as half a get, even if it is empty. If most of the
-coordinator's own partitions are empty, a page therefore begins with a *survey*: it asks each node of
-its region once which partitions hold no matching record. The page does not wait for the responses.
+coordinator's own partitions are empty, a page therefore begins with a *survey*: it asks each node
+of its region which partitions hold no matching record. The page does not wait for the responses.
 
 Invariant: a partition is skipped only if a read quorum has reported it empty since the page began,
 under the conditions in which empty slices from those replicas would have counted.
