@@ -191,7 +191,7 @@ async def _resume_point(
         point = await find_resume_point(folder, space, present, cards)
     except ForeignData as found:
         key = terminal.brief(found.key)
-        why = f"is not empty: its key {key} holds data that is not in the backup. Restore"
+        why = f"is not empty: the backup lacks its key {key}, or has another version of it. Restore"
         if found.is_tombstone:
             why = (
                 f"still holds the tombstone of a deleted key ({key}) or of one of its members, and "
