@@ -46,6 +46,8 @@ EVICTION_DELAY_US = 20_000
 """How long reads and writes accumulate before the job handles them together."""
 WARM_UP_US = 1_000_000
 """For how long after its first contact a process only learns of reads and of healthy peers."""
+_FIRST_CONTACT_US = 10_000_000
+"""How long a process waits for that contact, before it evicts without its peers' reads."""
 _MISSED_READS_PAUSE_US = 5_000
 _REQUESTS_MAX = 512
 _CLAIMS_MAX = 8_192
@@ -139,6 +141,8 @@ class Evictor(Service):
 
     def run(self) -> Steps[None]:
         """Report reads, evict, and pass evictions to their leaders."""
+        if not self._has_met_peer and len(self._replica.topology.members) > 1:
+            self._begins_at = self.now + _FIRST_CONTACT_US
         reports = [self._report_reads(), self._report_missed_reads()]
         yield Together([*reports, self._watch_sizes(), self._notify_leaders()])
 
@@ -289,6 +293,8 @@ class Evictor(Service):
 
     def _evict(self, cache: _Cache, count: KeyspaceBytes, shortage: int) -> None:
         """Start evicting live keys. `shortage` is the memory that the keyspace must give up."""
+        if self.now < self._begins_at:
+            return  # The first contact has come during a sample.
         limit, dead = count.keyspace.max_bytes, count.dead_members
         if count.live <= limit and not shortage:
             cache.awaited_tally = 0

@@ -216,6 +216,38 @@ def test_a_restarted_node_learns_from_its_peers_which_keys_were_read():
     assert has(cluster, KEY)
 
 
+def restarted_above_its_limit(w):
+    """Return a cache whose node 1 is too full, and has neither its peers nor a read of KEY."""
+    cluster = cache(w=w)
+    cluster.put(KEY, VALUE)
+    fill(cluster, range(30))
+    cluster.get(KEY)
+    cluster.advance(1)
+    cluster.restart(1, is_connected=False)
+    lower_limit(cluster, 2_000, 1)
+    return cluster
+
+
+@slow
+@pytest.mark.parametrize("w", [1, 2])
+@pytest.mark.parametrize("alone_s", [0, 3])
+def test_a_node_that_starts_above_its_limit_waits_for_the_reads_of_its_peers(w, alone_s):
+    cluster = restarted_above_its_limit(w)
+    cluster.advance(alone_s)
+    cluster.connect(1)
+    lower_limit(cluster, 2_000, 2, 3)
+    cluster.advance(3)
+    assert max(sizes(cluster)) <= 2_000
+    assert not is_absence(cluster[1].record(KEY), cluster.wall_ms)
+
+
+@slow
+def test_a_node_that_finds_no_peer_evicts_in_the_end():
+    cluster = restarted_above_its_limit(w=1)
+    cluster.advance(12)
+    assert sizes(cluster)[0] <= 2_000
+
+
 @slow
 def test_a_read_that_only_one_node_has_saved_reaches_its_peers():
     cluster = cache()
