@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from kvclient._calls.field_increments import _Total
 from kvclient._calls.pipeline import Pipeline
 from kvclient._transport.command_attempts import CommandAttempts
+from kvnode.redis.server.grpc_requests import RunningRequest
 from kvnode.redis.server.grpc_streams import _CommandStream
 from kvnode.redis.state.terms import Terms
 from kvnode.redis.typed import member_pops, named_pops
@@ -21,6 +22,7 @@ def _no_end() -> Sequence[Place]:
     return [
         (Terms, "until", property(lambda _: 0)),
         (_CommandStream, "_extend_allowance", lambda *_: None),
+        (RunningRequest, "abandon", lambda _: None),  # The cancellation is later still.
     ]
 
 
