@@ -192,7 +192,7 @@ def measure(
                 is_write, is_bulk = group.endswith("writes"), group.startswith("bulk")
                 batch = "db.put_many((x, V) for x in KEYS)" if is_write else "db.get_many(KEYS)"
                 if group.endswith("scans"):
-                    db.run_commands([("FLUSHDB",)])
+                    redis.send([("FLUSHDB",)])
                     keys, plain_keys = (_Keys(db, count, Path(folder)) for _ in range(2))
                 times, costs = [], []
                 for _ in range(rounds):
