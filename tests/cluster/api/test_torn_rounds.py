@@ -82,7 +82,8 @@ ATOMIC = {
     "a trim of both ends": (items(5), lambda db: db.list("k").trim(1, 3), 5, 2),
     "ZPOPMIN": (members(3), run(("ZPOPMIN", "k", 2)), 3, 1),
     "ZADD NX": (nothing, run(("ZADD", "k", "nx", 1, "a", 2, "b")), 0, 2),
-    "LREM of one copy": (items(1), run(("LREM", "k", 0, "x")), 1, 0),
+    "LREM": (items(3), run(("LREM", "k", 0, "x")), 3, 0),
+    "a limited LREM": (items(1_030), run(("LREM", "k", -2, "x")), 1_030, 1_028),
     "one command": (nothing, run(("HSET", "k", "a", 1, "b", 2)), 0, 2),
     "one write among reads": (nothing, run(("TTL", "k"), ("SADD", "k", 1, 2), ("TTL", "k")), 0, 2),
     "a script": (nothing, run(("EVAL", SCRIPT, 1, "k")), 0, 2),
@@ -105,7 +106,7 @@ TORN = {
     "a long range": (members(520), lambda db: db.sorted_set("k").discard_between(0, 1), 9),
     "a long trim": (items(1_100), lambda db: db.list("k").trim(5, 6), 77),
     "many bytes": (nothing, run(("RPUSH", "k", *[bytes(100_000)] * 42)), 41),
-    "LREM": (items(3), run(("lrem", "k", 0, "x")), 2),
+    "a long LREM": (items(1_030), run(("lrem", "k", 0, "x")), 6),
 }
 
 

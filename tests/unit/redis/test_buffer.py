@@ -65,7 +65,7 @@ def before_command(monkeypatch, name, action):
 
 
 SET_UP = (
-    "HSET h f 1", "HINCRBY h n 1", "SADD s a b", "ZADD z 1 a 2 b", "RPUSH l a b c", "LLEN l",
+    "HSET h f 1", "HINCRBY h n 1", "SADD s a b", "ZADD z 1 a 2 b", "RPUSH l a b c a", "LLEN l",
     "SET text v", "INCR n", "PFADD p a", "SADD last a", "EXPIRE last 1000",
 )  # fmt: skip
 WRITES = (
@@ -73,7 +73,7 @@ WRITES = (
     "RENAME h new", "RENAME l new", "RENAME z s", "MSET a 1 b 2", "DEL h s text", "SREM last a",
     "SUNIONSTORE z s", "ZREMRANGEBYSCORE z 0 9", "RPUSH new a b", "PFADD new a b c",
     "LTRIM l 1 1", "SPOP s 2", "ZPOPMIN z 2", "ZMPOP 1 z MAX COUNT 2", "ZADD z GT 5 a 5 b 5 c",
-
+    "LREM l 0 a",
 )  # fmt: skip
 RUN = (
     "SADD s c", "ZINCRBY z 1 a", "HINCRBY h n 1", "HSETNX h g 1", "SPOP s", "ZPOPMIN z", "INCR n",

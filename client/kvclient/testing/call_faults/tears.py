@@ -109,11 +109,10 @@ async def _of_removal(name: bytes, key: bytes, rest: Command, read: _Read) -> Co
         found = await read(b"ZRANGE", *rest, *_RANGES[name])
         members = _first_commit(found or [], *_OF_MEMBERS[b"ZREM"])
         return members and [b"ZREM", key, *members]
-    if name == b"LREM" and len(rest) == 2:  # Each item is a conditional write of its own.
-        if (count := _integer(rest[0])) in (None, 1, -1):
-            return None
-        is_several = len(await read(b"LPOS", rest[1], b"COUNT", 2) or ()) > 1
-        return [name, key, b"-1" if (count or 0) < 0 else b"1", rest[1]] if is_several else None
+    if name == b"LREM" and len(rest) == 2 and (count := _integer(rest[0])) is not None:
+        most = min(abs(count) or COMMIT_RECORDS + 1, COMMIT_RECORDS + 1)
+        if len(await read(b"LPOS", rest[1], b"COUNT", most) or ()) > COMMIT_RECORDS:
+            return [name, key, b"%d" % (-COMMIT_RECORDS if count < 0 else COMMIT_RECORDS), rest[1]]
     if name == b"LTRIM" and len(rest) == 2:
         start, stop = map(_integer, rest)
         if start is not None and stop is not None:
