@@ -9,7 +9,7 @@ EXPLAINED = tomllib.loads(Path(__file__).with_name("explained.toml").read_text()
 
 
 def pytest_ignore_collect(collection_path, config):
-    """Leave out a file that is explained as a whole, because it cannot be imported."""
+    """Leave out a file that is explained as a whole. It may fail on import."""
     return str(collection_path.relative_to(config.rootpath)) in EXPLAINED or None
 
 
