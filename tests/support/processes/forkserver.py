@@ -62,7 +62,7 @@ def words_of(args: object) -> list[str] | None:
     """Return the command's name and arguments, or None if the program cannot be forked."""
     if not isinstance(args, (list, tuple)):
         return None
-    called = [os.fspath(each) for each in args]
+    called = [os.fsdecode(each) for each in args]
     if tree_of(called) is not None:
         return called[1:]
     for command, name in _COMMANDS.items():
@@ -144,7 +144,7 @@ def forking() -> Iterator[None]:
                 super()._execute_child(*given)
                 return
             folder = os.fspath(received["cwd"] or Path.cwd())
-            called = [os.fspath(each) for each in received["args"]]
+            called = [os.fsdecode(each) for each in received["args"]]
             request = {"words": words, "called": called, "variables": variables, "folder": folder}
             request["is_leader"] = received["start_new_session"]
             with lock:
