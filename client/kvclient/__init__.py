@@ -91,7 +91,7 @@ from kvclient.results import (
 )
 from kvproto.transport.tls import TLS
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 
 __all__ = [
     "DELETE",

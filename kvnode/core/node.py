@@ -102,7 +102,7 @@ from kvnode.core.requests.quorum.own_copy import OwnCopy
 from kvnode.core.requests.quorum.refusals import CLOCK_IS_OFF
 from kvnode.core.requests.scan.coordinator import ScanCoordinator
 from kvnode.core.requests.scan.slices import SliceReader
-from kvnode.core.ring.features import FeatureLevel, PeerLevels
+from kvnode.core.ring.features import PeerLevels
 from kvnode.core.ring.topology import Topology
 from kvnode.core.settings import Limits
 from kvnode.core.tasks.failures import JobFailures, JobName
@@ -163,7 +163,7 @@ class Node:
         disk_usage: Callable[[], DiskUsage] = DiskUsage,
     ) -> None:
         self.limits, self.cluster_key = limits, cluster_key
-        self.peer_levels = PeerLevels(number)
+        self.peer_levels = PeerLevels(number, lambda: self.replica.topology)
         self.clock = HybridClock(max_skew_ms=limits.max_skew_ms)
         self.proposer = proposer or Proposer(number, actor, topology)
         proofs = proofs or UnprovenPartitions(number, topology, self.proposer.voter.store_id)
@@ -202,7 +202,7 @@ class Node:
         self.slices = SliceReader(self.replica, self.runner, self.hint_relay, self.latches.table)
         self.pages = ScanCoordinator(
             self.replica, self.coordinator, self.slices, self.latches, limits,
-            cluster_key=cluster_key, is_upgraded=self.is_upgraded,
+            cluster_key=cluster_key,
         )  # fmt: skip
         self.feed = FeedCoordinator(
             LocalRequests(self.replica, self.coordinator, self._on_page_request)
@@ -247,10 +247,6 @@ class Node:
     def topology(self) -> Topology:
         """The current topology."""
         return self.replica.topology
-
-    def is_upgraded(self) -> bool:
-        """Return whether no member runs 0.8.0."""
-        return not self.peer_levels.lacking(FeatureLevel.BUFFERED_RUNS, self.topology.members)
 
     def take_alarms(self) -> list[str]:
         """Return the messages for the operator that have accumulated since the last call."""

@@ -151,7 +151,7 @@ def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tupl
     """Load the node from the store. Also return whether its Merkle trees cover all its records."""
     member = topology.member(start.node_id)
     if member is None:  # cluster.toml still lists the node, but is older than the stored topology
-        # The test kit of 0.8.0 recognizes this failure by the words "was removed".
+        # The test kit recognizes this failure by the words "was removed".
         raise ServeError(
             f"{start.node_id} is no longer a member of {topology.name}: it was removed in or "
             f"before topology version (epoch) {topology.epoch}"

@@ -98,6 +98,7 @@ def _encoded(topology: Topology) -> kv_pb2.Topology:
         terms=[kv_pb2.OwnerTerm(**term._asdict()) for term in topology.terms],
         departed=[kv_pb2.JournalEnd(**end._asdict()) for end in topology.departed],
         regions=[kv_pb2.Region(**region._asdict()) for region in topology.regions],
+        founding_level=topology.founding_level,
         paused=topology.is_paused,
         conditional_writes=topology.has_conditional_writes,
         users=[encode_user(user) for user in topology.users],
@@ -167,6 +168,7 @@ def decode_topology(message: kv_pb2.Topology) -> Topology:
         regions=tuple(
             Region(one.name, one.replicas, RegionState(one.state)) for one in message.regions
         ),
+        founding_level=message.founding_level,
         is_paused=message.paused,
         has_conditional_writes=message.conditional_writes,
         users=tuple(decode_user(user) for user in message.users),

@@ -762,7 +762,7 @@ class ListResponse(_message.Message):
     id: _builtins.int
     """Lists only: the id of the request."""
     in_token_range: _builtins.bool
-    """Whether the node applied `first_token` and `end_token`. Only a node of 0.8.0 with a peer older than 0.5.0 does not."""
+    """Set if the request had `first_token` or `end_token`. Clients of 0.9.0 require it."""
     ends_token_range: _builtins.bool
     """The page has reached `end_token`. Its `next` continues the scan from there."""
     throttled: _builtins.bool
@@ -2450,8 +2450,6 @@ class CommandsResponse(_message.Message):
     CLAIMS_FIELD_NUMBER: _builtins.int
     REPLACED_DIGEST_FIELD_NUMBER: _builtins.int
     REPLACED_VALUE_FIELD_NUMBER: _builtins.int
-    RECOGNISES_TAKES_FIELD_NUMBER: _builtins.int
-    KEEPS_TTLS_FIELD_NUMBER: _builtins.int
     EXPIRES_MS_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
     REST_FIELD_NUMBER: _builtins.int
@@ -2468,9 +2466,6 @@ class CommandsResponse(_message.Message):
     one, this is that value. If the reply is 0, the node could not keep it for a retry, and has not removed the member.
     For a member of a sorted set, the value is its score as a hexadecimal float, such as 0x1.8000000000000p+1.
     """
-    recognises_takes: _builtins.bool
-    """These two are always set, and are sent only because clients of 0.8.0 read them."""
-    keeps_ttls: _builtins.bool
     expires_ms: _builtins.int
     """If the attempt has removed a member: the key's expiry until then, or 0 for none. A key loses it with its last member."""
     position: _builtins.int
@@ -2505,15 +2500,13 @@ class CommandsResponse(_message.Message):
         claims: Global___PopClaims | None = ...,
         replaced_digest: _builtins.int = ...,
         replaced_value: _builtins.bytes | None = ...,
-        recognises_takes: _builtins.bool = ...,
-        keeps_ttls: _builtins.bool = ...,
         expires_ms: _builtins.int = ...,
         position: _builtins.int = ...,
         rest: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_replaced_value", b"_replaced_value", "claims", b"claims", "failure", b"failure", "replaced_value", b"replaced_value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_replaced_value", b"_replaced_value", "claims", b"claims", "closing", b"closing", "expires_ms", b"expires_ms", "failure", b"failure", "hlc", b"hlc", "id", b"id", "keeps_ttls", b"keeps_ttls", "position", b"position", "recognises_takes", b"recognises_takes", "replaced_digest", b"replaced_digest", "replaced_value", b"replaced_value", "replies", b"replies", "rest", b"rest", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_replaced_value", b"_replaced_value", "claims", b"claims", "closing", b"closing", "expires_ms", b"expires_ms", "failure", b"failure", "hlc", b"hlc", "id", b"id", "position", b"position", "replaced_digest", b"replaced_digest", "replaced_value", b"replaced_value", "replies", b"replies", "rest", b"rest", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__replaced_value: _TypeAlias = _typing.Literal["replaced_value"]  # noqa: Y015
     _WhichOneofArgType__replaced_value: _TypeAlias = _typing.Literal["_replaced_value", b"_replaced_value"]  # noqa: Y015
@@ -2665,6 +2658,7 @@ class Topology(_message.Message):
     CONDITIONAL_WRITES_FIELD_NUMBER: _builtins.int
     DEPARTED_FIELD_NUMBER: _builtins.int
     REGIONS_FIELD_NUMBER: _builtins.int
+    FOUNDING_LEVEL_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.bytes
     name: _builtins.str
     epoch: _builtins.int
@@ -2677,6 +2671,8 @@ class Topology(_message.Message):
     """Rebalancing is paused: no further partition starts to move."""
     conditional_writes: _builtins.bool
     """Conditional writes are in use."""
+    founding_level: _builtins.int
+    """The feature level of the release that created the cluster. 0 before 0.10.0."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
@@ -2735,10 +2731,11 @@ class Topology(_message.Message):
         conditional_writes: _builtins.bool = ...,
         departed: _abc.Iterable[Global___JournalEnd] | None = ...,
         regions: _abc.Iterable[Global___Region] | None = ...,
+        founding_level: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "conditional_writes", b"conditional_writes", "departed", b"departed", "dropped", b"dropped", "epoch", b"epoch", "goals", b"goals", "keyspaces", b"keyspaces", "made", b"made", "members", b"members", "name", b"name", "next_number", b"next_number", "partitions", b"partitions", "paused", b"paused", "regions", b"regions", "terms", b"terms", "transfers", b"transfers", "users", b"users", "walk", b"walk", "walk_length", b"walk_length"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "conditional_writes", b"conditional_writes", "departed", b"departed", "dropped", b"dropped", "epoch", b"epoch", "founding_level", b"founding_level", "goals", b"goals", "keyspaces", b"keyspaces", "made", b"made", "members", b"members", "name", b"name", "next_number", b"next_number", "partitions", b"partitions", "paused", b"paused", "regions", b"regions", "terms", b"terms", "transfers", b"transfers", "users", b"users", "walk", b"walk", "walk_length", b"walk_length"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -461,7 +461,7 @@ class HomeRequest(_message.Message):
     """The calling node and its leaf for the key, if that has matched a peer's."""
     leaf: _builtins.int
     keep_ttl: _builtins.bool
-    """As in CommandsRequest. Nodes before 0.8.0 ignore it."""
+    """As in CommandsRequest."""
     @_builtins.property
     def arguments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
@@ -1422,9 +1422,9 @@ class AskSlice(_message.Message):
     relays_hints: _builtins.bool
     """Pass the range's hints on to its replicas instead."""
     watermark: _builtins.int
-    """Omit tombstones, and the records with no timestamp above this one. A node of 0.8.0 lists them."""
+    """Omit tombstones, and the records with no timestamp above this one."""
     survey: _builtins.bool
-    """Report only `empty`, from the start of the range on. A node of 0.8.0 reports none."""
+    """Report only `empty`, from the start of the range on."""
     def __init__(
         self,
         *,

@@ -329,7 +329,7 @@ class Pipeline:
     async def _receive(
         self, cluster: ClusterConnection, stream: CommandStream, answer: Answer
     ) -> list[Any] | None:
-        """Return an attempt's results, or None if a push must be sent again in another form."""
+        """Return an attempt's results, or None if a push must be sent with a later position."""
         request = self.request
         try:
             response = await (asyncio.shield(answer) if self.can_withdraw else answer)
@@ -340,7 +340,7 @@ class Pipeline:
             elif not answer.cancelled() and answer.exception() is None:
                 self._drop(cluster, answer.result())
             raise
-        if self._is_push and not self._attempts and self._amends_push(response):
+        if self._is_push and not self._attempts and self._takes_position(response):
             return None
         if isinstance(response, KVError):
             return [response for _ in self.is_read]
@@ -362,11 +362,8 @@ class Pipeline:
                 results[place] = with_reason(errors.Unavailable(str(result)), result.reason)
         return results
 
-    def _amends_push(self, response: pb.CommandsResponse | KVError) -> bool:
-        """Return whether a node has declined a push in a way that the client has now corrected."""
-        if isinstance(response, errors.InvalidRequest):  # A node of the cluster may run 0.8.0.
-            self._is_push, self.call_id = False, b""
-            return True
+    def _takes_position(self, response: pb.CommandsResponse | KVError) -> bool:
+        """Adopt the position with which a node has declined a push, and return whether it has."""
         if isinstance(response, KVError) or response.position in (0, self._position):
             return False
         self._position, self._is_position_final = response.position, True

@@ -31,7 +31,6 @@ from kvclient.errors import (
 )
 from kvproto import kv_pb2 as pb
 from kvproto.formats.replica_answers import PENDING
-from kvproto.policy.node_versions import OLD_MEMBER
 from kvproto.transport.status import Code, Status, StreamEnded
 
 if TYPE_CHECKING:
@@ -124,8 +123,7 @@ async def _race_for_page(
             shunned.add(addresses[0])
         request.epoch = router.keyspace_epoch(request.keyspace)
         request.timeout_ms = time_left_ms(left_s)
-        answer = cluster.pages.stream_to(address).call(request)
-        return _in_token_range(answer) if request.first_token or request.end_token else answer
+        return cluster.pages.stream_to(address).call(request)
 
     def give_up(refusal: Status, waited_s: float) -> None:
         if is_lasting(refusal.reason, waited_s, cluster.bounds):
@@ -169,14 +167,6 @@ def _failure(replies: tuple[Reply, ...]) -> KVError:
     if PENDING in answers:
         text += "; check `kvnode status`, run fewer scans at once, or pass a longer timeout"
     return Unavailable(text, replies=replies)
-
-
-async def _in_token_range(
-    answer: Awaitable[pb.ListResponse | KVError],
-) -> pb.ListResponse | KVError:
-    """Return a node's answer. A node of 0.8.0 ignores the range if it has a much older peer."""
-    page = await answer
-    return page if isinstance(page, KVError) or page.in_token_range else Unavailable(OLD_MEMBER)
 
 
 async def restore_page(

@@ -11,7 +11,7 @@ segments are durable, and disappears durably before any of them is removed. A re
 written, or raises an error that names the file. Other users of the machine can read none of it.
 Only the holder of the lock removes files, so a running backup never loses its unlisted segments.
 
-A snapshot has several files because 0.8.0 rejects unknown fields in the first one.
+A snapshot has several files because earlier releases reject unknown fields in the first one.
 """
 
 from __future__ import annotations

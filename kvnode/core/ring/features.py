@@ -10,27 +10,23 @@ because they are stored and sent to peers.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable
 from enum import IntEnum
 
-from kvnode.core.ring.topology import Member
+from kvnode.core.ring.topology import Topology
 
 
 class FeatureLevel(IntEnum):
     """One level for each supported release, followed by the names of its new features."""
 
-    V0_8 = 8
-    """Release 0.8.0."""
-
     V0_9 = 9
     """Release 0.9.0."""
-    BUFFERED_RUNS = V0_9
-    """Scripts and watched transactions take no stored locks, members have `Rewrite`, and the
-    callers of pushes name their items.
-    """
+
+    V0_10 = 10
+    """Release 0.10.0."""
 
 
-OLDEST_LEVEL = FeatureLevel.V0_8
+OLDEST_LEVEL = FeatureLevel.V0_9
 """The lowest level that a peer may have (kvnode.runtime.peers.version_gate)."""
 CURRENT_LEVEL = max(FeatureLevel)
 """The feature level that this node supports and announces to its peers."""
@@ -40,13 +36,18 @@ class PeerLevels:
     """The feature level of each peer, as of its latest handshake with this node.
 
     The levels outlast a restart (kvnode.runtime.peers.remembered_levels). A peer that has never
-    announced a level counts as having `OLDEST_LEVEL`.
+    announced a level counts as having the one with which the cluster was created, so a new cluster
+    has all features before its last node has started.
+
+    Args:
+        own_number: This node's number.
+        topology: Returns the current topology.
     """
 
-    __slots__ = ("_levels",)
+    __slots__ = ("_levels", "_topology")
 
-    def __init__(self, own_number: int) -> None:
-        self._levels = {own_number: CURRENT_LEVEL}
+    def __init__(self, own_number: int, topology: Callable[[], Topology]) -> None:
+        self._levels, self._topology = {own_number: CURRENT_LEVEL}, topology
 
     def record(self, node: int, level: FeatureLevel) -> None:
         """Record the feature level that a peer announced. A downgrade of the peer lowers its
@@ -55,9 +56,11 @@ class PeerLevels:
         self._levels[node] = level
 
     def supports(self, node: int, feature: FeatureLevel) -> bool:
-        """Return whether one peer is known to support a feature."""
-        return self._levels.get(node, OLDEST_LEVEL) >= feature
+        """Return whether one peer supports a feature."""
+        assumed = max(OLDEST_LEVEL, self._topology().founding_level)
+        return self._levels.get(node, assumed) >= feature
 
-    def lacking(self, feature: FeatureLevel, members: Iterable[Member]) -> list[str]:
-        """Return the ids of the members that are not known to support a feature."""
+    def lacking(self, feature: FeatureLevel) -> list[str]:
+        """Return the ids of the members that do not support a feature."""
+        members = self._topology().members
         return [member.id for member in members if not self.supports(member.number, feature)]

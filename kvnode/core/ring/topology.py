@@ -105,6 +105,10 @@ class Topology:
     """The journal ends of the members that left most recently, in order. Lost members have none."""
     regions: tuple[Region, ...] = ()
     """The regions in the order of their creation. It is empty if none was ever declared."""
+    founding_level: int = 0
+    """The feature level of the release that created the cluster (kvnode.core.ring.features), or 0
+    if that release did not record it.
+    """
     message: bytes = field(default=b"", repr=False, compare=False)
     """The encoded form in which another node sent this topology. It is passed on unchanged, because
     a newer version may have added fields (kvnode.runtime.topology_codec).
@@ -164,6 +168,7 @@ class Topology:
         members: Sequence[Member],
         keyspaces: Sequence[Keyspace],
         regions: Sequence[Region] = (),
+        founding_level: int = 0,
     ) -> Topology:
         """Return a new cluster's first topology."""
         ns = {keyspace.n for keyspace in keyspaces}
@@ -184,6 +189,7 @@ class Topology:
             keyspaces=tuple(keyspaces),
             regions=tuple(regions),
             owner_numbers=owners,
+            founding_level=founding_level,
         )
 
     @property

@@ -23,7 +23,6 @@ from kvnode.redis.state.session import Session, Transaction
 from kvnode.redis.state.watch import WATCH_BYTES_MAX
 from kvnode.redis.typed.lists.takers import claim_popped
 from kvnode.redis.values.latching import take_latches
-from kvnode.redis.values.leases import Name
 
 _TURN_S = 0.003
 """How long EXEC runs commands that need no waiting, before it lets other connections run."""
@@ -78,9 +77,8 @@ def exec_(session: Session, _: list[bytes]) -> Steps[Reply]:
         yield from claim_popped(session)
         return reply
 
-    names = [*(Name(*each) for each in (watch.states if watch else ())), *queued.written]
     uses_reads = watch is not None or transaction.may_read
-    return (yield from run_buffered(session, names, attempt, uses_reads=uses_reads))
+    return (yield from run_buffered(session, attempt, uses_reads=uses_reads))
 
 
 @command("DISCARD", 1, allowed=Allowed.IN_MULTI)

@@ -23,8 +23,6 @@ class QueuedKeys(NamedTuple):
 
     latches: Wanted
     """The latches of all queued and watched keys."""
-    written: list[Name]
-    """The keys that its commands may write, or that its scripts declare."""
     growing: list[Name]
     """All keys that it may write if one of its commands can add data, and otherwise none."""
     has_script: bool
@@ -59,4 +57,4 @@ def queued_keys(
         name: modes_of_keys(name, dict.fromkeys(keys), is_read_only=not may_write)
         for name, keys in used.items()
     }
-    return QueuedKeys(latches, written, written if may_add else [], has_script)
+    return QueuedKeys(latches, written if may_add else [], has_script)

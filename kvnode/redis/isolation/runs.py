@@ -9,16 +9,14 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
 
-from kvnode.redis.isolation.locks import run_locked
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.replies import CommandError, Reply
 from kvnode.redis.state.session import Session
-from kvnode.redis.values.buffer import NOT_APPLIED, WriteBuffer, buffer_of, buffered, is_upgraded
-from kvnode.redis.values.leases import Name
+from kvnode.redis.values.buffer import NOT_APPLIED, WriteBuffer, buffer_of, buffered
 from kvnode.runtime.clock import now_us
 
 T = TypeVar("T")
@@ -28,23 +26,19 @@ LONG_SCRIPT_MS = 1_000
 
 
 def run_buffered(
-    session: Session, names: Iterable[Name], attempt: Callable[[], Steps[T]], *, uses_reads: bool
+    session: Session, attempt: Callable[[], Steps[T]], *, uses_reads: bool
 ) -> Steps[T]:
     """Return the result of a run's last attempt, after storing its writes.
 
     Args:
         session: The run's session, which has taken its latches.
-        names: The keys that a script declares, or that a transaction watches and writes.
         attempt: Runs the commands.
         uses_reads: As in `WriteBuffer`.
 
     Raises:
         CommandError: The attempt raised it or the commit failed.
     """
-    steps = buffered(partial(WriteBuffer, session, is_run=True, uses_reads=uses_reads), attempt)
-    if session.latches.needs_majority and not is_upgraded(session.host):
-        return run_locked(session, names, steps)
-    return steps
+    return buffered(partial(WriteBuffer, session, is_run=True, uses_reads=uses_reads), attempt)
 
 
 def require_complete(session: Session, reply: Reply, *, is_write: bool) -> None:

@@ -212,7 +212,7 @@ def run_script(
         return (yield from run_body(None))
 
     if (outer := buffer_of(session)) is None:
-        return _raising((yield from run_buffered(session, names, attempt, uses_reads=True)))
+        return _raising((yield from run_buffered(session, attempt, uses_reads=True)))
     writes_before = outer.writes
     try:
         reply = yield from attempt()

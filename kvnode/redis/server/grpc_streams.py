@@ -28,7 +28,6 @@ from kvnode.redis.server.grpc_terms import held_claims, terms_of
 from kvnode.redis.state.logins import Callers, Login
 from kvnode.redis.state.session import Host, Session
 from kvnode.redis.state.terms import Allowance
-from kvnode.redis.values.buffer import is_upgraded
 from kvnode.runtime.access.gate import CallerConnection
 from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.call_stream import CallStream, Delivery
@@ -221,8 +220,6 @@ class _CommandStream(CallStream[_Response]):
         """Return a request and its steps, which have not begun, or raise InvalidOperation."""
         commands = commands_of(message)
         terms = terms_of(message, commands, self._allowance)
-        if terms.attempt and terms.attempt.placement and not is_upgraded(self._host):
-            raise InvalidOperation("a push takes a call id only once all nodes are upgraded")
         level = region = ""
         if self._host.node.topology.is_multi_region:
             region = message.region
@@ -307,7 +304,6 @@ class _CommandStream(CallStream[_Response]):
         hlc = self._host.node.time_for_clients(now_us(), now_ms)
         for each in messages:
             each.hlc, each.wall_ms = hlc, now_ms
-            each.recognises_takes = each.keeps_ttls = True  # Only clients of 0.8.0 read these.
         return [each.SerializeToString() for each in messages]
 
     def _release(self, response: _Response, delivery: Delivery) -> None:

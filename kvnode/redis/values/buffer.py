@@ -47,7 +47,7 @@ from kvnode.redis.procedures.steps import (
     write_all,
 )
 from kvnode.redis.protocol.replies import CommandError
-from kvnode.redis.state.session import Host, Session
+from kvnode.redis.state.session import Session
 from kvnode.redis.values.commits import (
     COMMIT_BYTES_MAX,
     COMMIT_WRITES_MAX,
@@ -173,7 +173,7 @@ class WriteBuffer:
         """Return whether the latches exclude all other commands from the members of its keys."""
         session = self.session
         is_isolated = self.is_exclusive and self.is_open and isolates(session.host, keyspace)
-        return is_isolated and has_majority(session) and is_upgraded(session.host)
+        return is_isolated and has_majority(session)
 
     def send_later(self, publishing: Steps[Any], size: int) -> None:
         """Keep a message of a run until its commit.
@@ -620,11 +620,6 @@ def keep_order(session: Session, key: bytes) -> None:
     """
     if (buffer := buffer_of(session)) is not None:
         buffer.add_follower(session.keyspace, key)
-
-
-def is_upgraded(host: Host) -> bool:
-    """Return whether no member runs 0.8.0, which relies on stored locks and on Paxos."""
-    return host.node.is_upgraded()
 
 
 def uncertain(error: CommandError) -> CommandError:

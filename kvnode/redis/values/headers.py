@@ -19,7 +19,6 @@ from kvnode.core.writes.join import Join
 from kvnode.redis.procedures.steps import Steps, as_node, execute, read_all, together
 from kvnode.redis.state.session import Session
 from kvnode.redis.values.access import for_writer
-from kvnode.redis.values.buffer import is_upgraded
 from kvnode.runtime.clients.requests import Read, ScanRequest, Write
 
 PROBES_AT_ONCE = 16
@@ -59,12 +58,11 @@ def member_scan(
 ) -> ScanRequest:
     """Return the request for the first page of the members whose names begin with `prefix`.
 
-    The replicas omit the members under `watermark`, but the page can still have some. It is not
-    sent while a node runs 0.8.0, because each member that only that node lists would cost a read.
+    The replicas omit the members under `watermark`, but the page can still have some.
     """
     return ScanRequest(
         session.keyspace, ScanDetail.ITEMS, key, MemberKey(MEMBER_MARK + prefix), is_bare=True,
-        watermark=watermark if watermark and is_upgraded(session.host) else 0,
+        watermark=watermark,
     )  # fmt: skip
 
 

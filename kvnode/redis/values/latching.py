@@ -13,13 +13,11 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import TypeVar
 
-from kvnode.core.base.leaf_match import PREFIX_SHIFT
 from kvnode.core.messages.events import ErrorCode
 from kvnode.core.requests.latches.requester import Hold, Protection, Wanted
-from kvnode.core.requests.latches.table import EXCLUSIVE, READING, Modes
+from kvnode.core.requests.latches.table import EXCLUSIVE, Modes
 from kvnode.core.ring.topology import Consistency
 from kvnode.redis.procedures.steps import LatchWait, Steps, sleep
 from kvnode.redis.protocol.replies import CommandError
@@ -139,15 +137,6 @@ def request_latches(session: Session, wanted: Wanted, timeout_ms: int) -> Steps[
     else:  # The latches stay among those that a new start takes.
         session.latches.names.difference_update(*wanted.values())
     return hold.is_granted
-
-
-def compare_again(session: Session, keys: Iterable[tuple[str, int]]) -> Steps[None]:
-    """Get new matches for keys that are latched already, given by keyspace and prefix."""
-    wanted: Wanted = {}
-    for keyspace, prefix in keys:  # No command uses such a latch, so it is granted at once.
-        wanted.setdefault(keyspace, {})[prefix << PREFIX_SHIFT] = READING
-    session.latches.names.difference_update(*wanted.values())
-    yield from request_latches(session, wanted, LATE_WAIT_MS)
 
 
 def _acquire(session: Session, wanted: Wanted, *, compares: bool) -> Hold | None:

@@ -1,7 +1,5 @@
 """Leases, which make conditional commands take turns at a key that Paxos cannot decide.
 
-With another *purpose*, the same key has another lease. The locks of scripts are such leases.
-
 A lease is a hidden key with a TTL, which is taken and released by conditional writes. It lies in
 the partition of the key that it guards, so it needs the same majority of replicas. Once released or
 expired, it is a tombstone like any other.
@@ -11,14 +9,13 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Sequence
 from functools import lru_cache
 from itertools import count
 from typing import NamedTuple
 
 from kvnode.core.base.moment import Moment
-from kvnode.core.messages.events import Failure, Outcome
-from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, AsNode, Steps, error_of
+from kvnode.core.messages.events import Outcome
+from kvnode.redis.procedures.steps import AsNode, Steps, error_of
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
 from kvnode.runtime.clients.requests import ConditionalCall, Decision
@@ -65,54 +62,31 @@ def acquire(session: Session, key: bytes) -> Steps[Lease | None]:
     Raises:
         CommandError: It is unknown whether the lease is free. The key itself has not changed.
     """
-    (result,) = yield from acquire_all(session, [Name(session.keyspace, key)])
-    if isinstance(result, CommandError):
-        raise result
-    return result if isinstance(result, Lease) else None
-
-
-def acquire_all(
-    session: Session, names: Sequence[Name], purpose: bytes = b""
-) -> Steps[list[Lease | int | CommandError]]:
-    """Try to take leases. Return for each the lease, the version of its holder, or an error."""
-    bits, ttl_ms = session.host.node.topology.partition_bits, lease_ms(session)
-    keys = [Name(keyspace, lease_key(keyspace, key, bits, purpose)) for keyspace, key in names]
+    keyspace, ttl_ms = session.keyspace, lease_ms(session)
+    name = lease_key(keyspace, key, session.host.node.topology.partition_bits)
     ends_us = now_us() + 1_000 * ttl_ms
     request = ConditionalRequest(Action.PUT, Condition.ABSENT, ttl_ms=ttl_ms, is_exclusive=True)
-    results = yield from _call([ConditionalCall(*key, request, moment=MOMENT) for key in keys])
+    (result,) = yield AsNode([ConditionalCall(keyspace, name, request, moment=MOMENT)])
     session.latches.matches.clear()  # The previous holder may have written without the latch.
-    return [_taken(key, result, ends_us) for key, result in zip(keys, results, strict=True)]
-
-
-def renew_all(session: Session, held: Sequence[Lease]) -> Steps[list[Lease | None]]:
-    """Give leases their full lifetime again. Return for each the new lease, or None."""
-    ttl_ms = lease_ms(session)
-    ends_us = now_us() + 1_000 * ttl_ms
-    results = yield from _call([_if_held(lease, Action.PUT, ttl_ms) for lease in held])
-    return [
-        lease._replace(version=result.version, ends_us=ends_us)
-        if isinstance(result, Decision) and result.verdict is Verdict.WON
-        else None
-        for lease, result in zip(held, results, strict=True)
-    ]
+    if isinstance(result, Decision):
+        has_won = result.verdict is Verdict.WON
+        return Lease(keyspace, name, result.version, ends_us) if has_won else None
+    if result.outcome is Outcome.UNCERTAIN:
+        raise CommandError("the key's replicas did not confirm its lease in time", "TRYAGAIN")
+    raise error_of(result)
 
 
 def release(lease: Lease) -> Steps[bool]:
     """Release a lease, and return whether this node has held it until now."""
-    return (yield from release_all([lease]))[0]
-
-
-def release_all(held: Sequence[Lease]) -> Steps[list[bool]]:
-    """Release leases, and return for each whether this node has held it until now."""
-    began_us, were_held = now_us(), []
-    results = yield from _call([_if_held(lease, Action.DELETE) for lease in held])
-    for lease, result in zip(held, results, strict=True):
-        if isinstance(result, Decision):
-            were_held.append(result.verdict is Verdict.WON)
-        else:
-            log.debug("lease_left_to_expire why=%s", result.message)
-            were_held.append(began_us < lease.ends_us)
-    return were_held
+    began_us = now_us()
+    request = ConditionalRequest(
+        Action.DELETE, Condition.VERSION, version=lease.version, is_exclusive=True
+    )
+    (result,) = yield AsNode([ConditionalCall(lease.keyspace, lease.key, request, moment=MOMENT)])
+    if isinstance(result, Decision):
+        return result.verdict is Verdict.WON
+    log.debug("lease_left_to_expire why=%s", result.message)
+    return began_us < lease.ends_us
 
 
 def hidden_key(keyspace: str, key: bytes, partition_bits: int, purpose: bytes = b"") -> bytes:
@@ -131,26 +105,3 @@ def hidden_key(keyspace: str, key: bytes, partition_bits: int, purpose: bytes = 
 
 
 lease_key = lru_cache(maxsize=1_024)(hidden_key)
-
-
-def _taken(name: Name, result: Decision | Failure, ends_us: int) -> Lease | int | CommandError:
-    if isinstance(result, Decision):
-        has_won = result.verdict is Verdict.WON
-        return Lease(*name, result.version, ends_us) if has_won else result.version
-    if result.outcome is Outcome.UNCERTAIN:
-        return CommandError("the key's replicas did not confirm its lease in time", "TRYAGAIN")
-    return error_of(result)
-
-
-def _if_held(lease: Lease, action: Action, ttl_ms: int = 0) -> ConditionalCall:
-    request = ConditionalRequest(
-        action, Condition.VERSION, version=lease.version, ttl_ms=ttl_ms, is_exclusive=True
-    )
-    return ConditionalCall(lease.keyspace, lease.key, request, moment=MOMENT)
-
-
-def _call(calls: Sequence[ConditionalCall]) -> Steps[list[Decision | Failure]]:
-    results: list[Decision | Failure] = []
-    for start in range(0, len(calls), REQUESTS_PER_STEP):
-        results += yield AsNode([*calls[start : start + REQUESTS_PER_STEP]])
-    return results

@@ -128,7 +128,7 @@ class TopologyInstaller:
         if self.membership is not None:
             return self.membership.why_isolated
         if self.is_removed:
-            # The test kit of 0.8.0 recognizes this failure by the words "was removed".
+            # The test kit recognizes this failure by the words "was removed".
             return (
                 f"{self._id} was removed from the cluster in or before topology version (epoch) "
                 f"{self.topology.epoch}"

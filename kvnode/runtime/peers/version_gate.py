@@ -52,7 +52,7 @@ class VersionGate:
         """Return the refusal of an outdated peer, and stop this node if it is the one to exit."""
         topology = self._replica.topology
         why = (
-            f"{peer} runs a version of kvnode older than 0.8.0: upgrade {peer} to 0.8.0 first, or "
+            f"{peer} runs a version of kvnode older than 0.9.0: upgrade {peer} to 0.9.0 first, or "
             "stop all nodes and start the new version on each"
         )
         own_ms = (self._now_us() - self._started_us) // 1_000

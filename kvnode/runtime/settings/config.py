@@ -22,6 +22,7 @@ from textwrap import wrap
 from typing import Any, Final, NamedTuple
 
 from kvnode.core.constants import NODES_MAX, RECORD_BYTES_MAX
+from kvnode.core.ring.features import CURRENT_LEVEL
 from kvnode.core.ring.keyspaces.notification_flags import (
     EXPIRIES_FEED_S,
     announces_expiries,
@@ -122,7 +123,7 @@ class ClusterConfig:
     """For a file that a command generated from a running cluster, the epoch that it describes.
 
     It is 0 for a file that a person wrote. The epoch is stored in the comment that heads a
-    generated file, because nodes of 0.8.0 reject unknown keys.
+    generated file, because nodes of earlier releases reject unknown keys.
     """
 
 
@@ -230,6 +231,7 @@ def initial_topology(
         members=with_default_racks(_members(nodes)) if host_racks else _members(nodes),
         regions=config.regions,
         keyspaces=config.keyspaces,
+        founding_level=CURRENT_LEVEL,
     )
 
 

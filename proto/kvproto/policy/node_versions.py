@@ -1,4 +1,4 @@
-"""The rule by which the client and the CLI refuse a node that is older than 0.8.0.
+"""The rule by which the client and the CLI refuse a node that is older than 0.9.0.
 
 Such a node ignores fields that it does not know, so it could apply a request with another meaning.
 Only a node's status has its version.
@@ -11,10 +11,8 @@ import re
 from kvproto import kv_pb2
 from kvproto.transport.status import Code, StreamEnded
 
-_OLDEST = (0, 8)
-_ADVICE = "upgrade the cluster to 0.8.0 first, or stop all nodes and start the new version"
-OLD_MEMBER = f"a node of the cluster runs a version of kvnode older than 0.8.0: {_ADVICE}"
-"""The error for an old node that only another node's response has revealed."""
+_OLDEST = (0, 9)
+_ADVICE = "upgrade the cluster to 0.9.0 first, or stop all nodes and start the new version"
 
 
 class NodeTooOld(StreamEnded):
@@ -22,7 +20,7 @@ class NodeTooOld(StreamEnded):
 
 
 def require_supported(status: kv_pb2.Status, address: str) -> None:
-    """Raise NodeTooOld if the status is that of a node older than 0.8.0."""
+    """Raise NodeTooOld if the status is that of a node older than 0.9.0."""
     if _release(status) < _OLDEST:
         # Release 0.2.0 reports itself as 0.1.0.
         version = "0.1.0 or 0.2.0" if status.version == "0.1.0" else status.version
@@ -31,7 +29,7 @@ def require_supported(status: kv_pb2.Status, address: str) -> None:
 
 
 def refuses_old_peers(status: kv_pb2.Status) -> bool:
-    """Return whether a node links only to supported peers. A node of 0.8.0 links to any."""
+    """Return whether a node links only to supported peers. A node of 0.9.0 links to older ones."""
     return _release(status) > _OLDEST
 
 

@@ -78,7 +78,7 @@ BACKUP_FORMATS = {"0.2.0": 1, "0.3.0": 2, "0.4.0": 3}
 NOT_IN_BACKUPS = ("feeds",)
 IN_EXPORTS = ("values", "large_values", "ttls", "collections", "counters", "touches", "typed_keys")
 *TOO_OLD, _ = RELEASES
-ADVICE = "to 0.8.0 first, or stop all nodes"
+ADVICE = "to 0.9.0 first, or stop all nodes"
 
 
 def releases_since(first):

@@ -1,4 +1,4 @@
-"""Today's client and commands refuse real nodes older than 0.8.0, and work with those of 0.8.0."""
+"""Today's client and commands refuse real nodes older than 0.9.0, and work with those of 0.9.0."""
 
 import asyncio
 import functools
@@ -44,12 +44,12 @@ def assert_clients_refuse(seeds, refusal):
         db.put("k", b"v")
 
 
-@pytest.mark.parametrize("name", ["0.2.0", "0.7.0"])
+@pytest.mark.parametrize("name", ["0.2.0", "0.8.0"])
 def test_an_old_cluster_is_refused_and_unchanged_but_can_be_stopped(cluster, trees, name, tmp_path):
     nodes = cluster(3, start=False, program=trees(name).kvnode("serve"))
     nodes.start()
     nodes.wait_linked()
-    refusal = rf"node n\d at \S+ runs kvnode .*{name}.* to 0\.8\.0 first, or stop all nodes"
+    refusal = rf"node n\d at \S+ runs kvnode .*{name}.* to 0\.9\.0 first, or stop all nodes"
     assert_clients_refuse(nodes.local.addresses, refusal)
     for words in (*COMMANDS, f"backup {tmp_path / 'backups'}"):
         status, output = nodes.run(*words.split())
@@ -61,14 +61,14 @@ def test_an_old_cluster_is_refused_and_unchanged_but_can_be_stopped(cluster, tre
     assert not nodes.local.living()
 
 
-def test_a_cluster_is_refused_until_its_last_node_runs_0_8_0(cluster, trees, tmp_path):
+def test_a_cluster_is_refused_until_its_last_node_runs_0_9_0(cluster, trees, tmp_path):
     latest = trees(LATEST.name)
     nodes = cluster(3, start=False, program=latest.kvnode("serve"))
     nodes.start("n1", "n2")
     directory, seed = nodes.local.directory, nodes.local.addresses[0]
-    output_of(trees("0.7.0").kvnode("start", "n3", "--data", directory))
+    output_of(trees("0.8.0").kvnode("start", "n3", "--data", directory))
     nodes.wait_linked()
-    assert_clients_refuse(seed, r"node n3 at \S+ runs kvnode 0\.7\.0")
+    assert_clients_refuse(seed, r"node n3 at \S+ runs kvnode 0\.8\.0")
 
     output_of(latest.kvnode("restart", "n3", "--data", directory))
     nodes.wait_linked()
@@ -76,7 +76,7 @@ def test_a_cluster_is_refused_until_its_last_node_runs_0_8_0(cluster, trees, tmp
         db.put("k", b"v")
         db.hash("cart").put("figs", b"2")
         assert db.count() == 2
-        # The command of 0.8.0 restores today's backups.
+        # The command of 0.9.0 restores today's backups.
         assert nodes.run("backup", str(tmp_path / "backups"))[0] == 0
         words = ("--keyspace", "default", "--into", "copy", "--data", directory)
         output_of(latest.kvnode("restore", tmp_path / "backups", *words))

@@ -226,8 +226,8 @@ def test_both_clients_and_redis_clients_work_at_every_step_of_an_upgrade(
             assert db.hash("total").get("f") == b"%g" % (0.5 * (step + 1))
             listings = [[*db.keys()], keys_from_every_node(nodes)]
             existing = sorted(key for key in {*itertools.chain(*listings)} if key in db)
-            for keys in listings:  # A node of 0.8.0 also lists emptied keys.
-                assert sorted(x for x in keys if upgraded == "n3" or x in existing) == existing
+            for keys in listings:
+                assert sorted(keys) == existing
         assert_commands_are_isolated(nodes, f"winners{step}")
     assert_no_node_crashed(nodes)
 
@@ -339,7 +339,7 @@ return {score, popped[1], redis.call('HSETNX', KEYS[2], 'first', score)}
 
 
 def has_rewrites(nodes: Nodes, name: str) -> bool:
-    """Return whether a stopped node stores a version whose extension 0.8.0 does not know."""
+    """Return whether a stopped node stores a version that a script has rewritten."""
     with closing(open_read_only(nodes.store(name))) as store:
         records = [decode(key, data) for key, data in scan_all(store, Family.RECORDS)]
     return any(is_rewrite(one.extension) for record in records for one in record.versions)

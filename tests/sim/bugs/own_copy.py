@@ -77,7 +77,7 @@ def _home():
 @mutant("a match outlasts a lease", breaks="14-own-copy-is-current")
 def _lease():
     """A command reads a copy that was compared before the previous holder of its lease ended."""
-    return [(leases, "acquire_all", _keeping_matches(leases.acquire_all))]
+    return [(leases, "acquire", _keeping_matches(leases.acquire))]
 
 
 @mutant("a match serves later commands", breaks="14-own-copy-is-current")

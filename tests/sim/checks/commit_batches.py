@@ -30,7 +30,6 @@ from kvnode.core.messages.events import (
     PeerRequests,
     WriteKind,
 )
-from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.writes.conditional import Conditional
 from tests.sim.checks.story import Broken
 
@@ -102,8 +101,6 @@ class CommitBatches:
         skew_ms = cluster.watch.ahead_ms + cluster.watch.lag_ms
         age_ms = (cluster.now_us - command.began_us) // 1_000 + 1 + skew_ms
         node = cluster.hosts[command.node].incarnation
-        if node.peer_levels.lacking(FeatureLevel.BUFFERED_RUNS, node.topology.members):
-            return True
         holds = node.latches.holds
         return age_ms > cluster.limits.max_skew_ms // 2 or any(x.lacks_majority for x in holds)
 

@@ -9,16 +9,10 @@ from dataclasses import replace
 from functools import partial
 from unittest.mock import ANY
 
-import kvclient
 from tests.support.call_table.rows import LONG_TTL_S, UNCHANGED, OneOf, Row, Subject
 
 _ANY_COUNT = OneOf(0, 1, 2)
 """The result of removing two members. A retried removal cannot count them exactly."""
-
-
-def _count(result):
-    """Return the result of a write that returns None in 0.8.0, on which the table also runs."""
-    return None if kvclient.RemoteSet.add.__annotations__["return"] == "None" else result
 
 
 def _change_mapping(handle, _key, old, new) -> None:
@@ -101,7 +95,7 @@ def _container_rows(cls: str, subject: Subject, before) -> Iterator[Row]:
     row = partial(_row, cls, subject, before)
     yield row("exists", lambda x: x.exists(), True)
     yield row("ttl", lambda x: x.ttl(), math.inf)
-    yield row("delete", lambda x: x.delete(), _count(True), subject.empty)
+    yield row("delete", lambda x: x.delete(), True, subject.empty)
     yield row("clear", lambda x: x.clear(), None, subject.empty)
     row = partial(_row, cls, _with_expiry(subject))
     lasting, expiring = (before, False), (before, True)
@@ -138,9 +132,9 @@ def _mapping_rows(cls: str, subject: Subject, removal: bytes) -> Iterator[Row]:
     yield row("keys", lambda x: sorted(iter(x.keys())), [*before])
     yield row("values", lambda x: sorted(iter(x.values())), [1, 2, 3])
     yield row("items", lambda x: dict(iter(x.items())), before)
-    yield row("put", lambda x: x.put("d", 4), _count(True), before | {"d": 4})
+    yield row("put", lambda x: x.put("d", 4), True, before | {"d": 4})
     yield row("__setitem__", lambda x: operator.setitem(x, "a", 9), None, before | {"a": 9})
-    yield row("update", lambda x: x.update({"a": 9, "d": 4}), _count(1), before | {"a": 9, "d": 4})
+    yield row("update", lambda x: x.update({"a": 9, "d": 4}), 1, before | {"a": 9, "d": 4})
     yield row("setdefault", lambda x: x.setdefault("d", 4), 4, before | {"d": 4})
     yield row(
         "setdefault present", lambda x: x.setdefault("a", 9), 1,
@@ -209,11 +203,11 @@ def _set_rows() -> Iterator[Row]:
     for name in (*algebra, "eq", "ge", "gt", "le", "lt"):
         method = operator.methodcaller(f"__{name}__", other)
         yield row(f"__{name}__", method, method(before))
-    yield row("add", lambda x: x.add("d"), _count(True), before | other)
-    yield row("update", lambda x: x.update(["d", "e"]), _count(2), before | {"d", "e"})
-    yield row("discard", lambda x: x.discard("c"), _count(True), before - other)
-    yield row("remove", lambda x: x.remove("c"), _count(True), before - other)
-    yield row("difference_update", lambda x: x.difference_update(other), _count(1), before - other)
+    yield row("add", lambda x: x.add("d"), True, before | other)
+    yield row("update", lambda x: x.update(["d", "e"]), 2, before | {"d", "e"})
+    yield row("discard", lambda x: x.discard("c"), True, before - other)
+    yield row("remove", lambda x: x.remove("c"), True, before - other)
+    yield row("difference_update", lambda x: x.difference_update(other), 1, before - other)
     for name, request in [("ior", b""), ("isub", b""), ("iand", b"SREM"), ("ixor", b"SADD")]:
         method = operator.methodcaller(f"__{name}__", other)
         yield row(f"__{name}__", method, ANY, method(set(before)), request=request)
@@ -242,19 +236,19 @@ def _list_rows() -> Iterator[Row]:
     yield row("popleft waiting", lambda x: x.popleft(wait=20), "a", before[1:], **put_back)
     yield row("pop", right, "c", before[:-1], **put_back | {"undo": lambda x: x.append("c")})
 
-    yield row("append", lambda x: x.append("d"), _count(5), [*before, "d"], undo=right)
-    yield row("appendleft", lambda x: x.appendleft("d"), _count(5), ["d", *before], undo=left)
+    yield row("append", lambda x: x.append("d"), 5, [*before, "d"], undo=right)
+    yield row("appendleft", lambda x: x.appendleft("d"), 5, ["d", *before], undo=left)
     longer = [*before, "d", "e"]
-    yield row("extend", lambda x: x.extend(["d", "e"]), _count(6), longer, undo=pop_twice(right))
+    yield row("extend", lambda x: x.extend(["d", "e"]), 6, longer, undo=pop_twice(right))
     yield row(
         "__iadd__", lambda x: operator.iadd(x, ["d", "e"]), ANY, longer, undo=pop_twice(right)
     )
     yield row(
-        "extendleft", lambda x: x.extendleft(["d", "e"]), _count(6), ["e", "d", *before],
+        "extendleft", lambda x: x.extendleft(["d", "e"]), 6, ["e", "d", *before],
         undo=pop_twice(left),
     )  # fmt: skip
     row = partial(row, may_be_uncertain=True)
-    yield row("remove", lambda x: x.remove("a"), _count(True), before[1:], **put_back)
+    yield row("remove", lambda x: x.remove("a"), True, before[1:], **put_back)
     yield row("trim", lambda x: x.trim(1), None, before[1:], **put_back)
     row = partial(row, undo=lambda x: x.put(0, "a"), undo_may_be_uncertain=True)
     yield row("put", lambda x: x.put(0, "z"), None, ["z", *before[1:]])
@@ -279,8 +273,8 @@ def _hyperloglog_rows() -> Iterator[Row]:
     row = partial(_row, cls, _HYPERLOGLOG, 2)
     yield row("count", lambda x: x.count(), 2)
     yield row("__len__", len, 2)
-    yield row("add", lambda x: x.add("new"), _count(True), 3)
-    yield row("update", lambda x: x.update(["new", "newer"]), _count(True), 4)
+    yield row("add", lambda x: x.add("new"), True, 3)
+    yield row("update", lambda x: x.update(["new", "newer"]), True, 4)
 
     def open_with_source(db, key):
         return db.hyperloglog(key), db.hyperloglog(f"{key}source")

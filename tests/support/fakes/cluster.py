@@ -155,7 +155,6 @@ class FakeNode(grpc.GenericRpcHandler):
         self.linked: list[str] = []
         """The peers that its status reports as up."""
         self.statuses = 0
-        self.applies_token_ranges = True
         self.is_behind = False
         """Whether it has yet to hear of the latest topology."""
         self.hints = pb.Hints(node=self.id)
@@ -240,7 +239,7 @@ class FakeNode(grpc.GenericRpcHandler):
             if not isinstance(answer, pb.ListResponse):
                 await context.abort(*answer)
             answer.id = request.id
-            answer.in_token_range = self.applies_token_ranges
+            answer.in_token_range = True
             await context.write(answer.SerializeToString())
 
     async def _topology(self, request: bytes, context: Any) -> bytes:

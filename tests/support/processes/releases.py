@@ -51,6 +51,7 @@ RELEASES = {
         Release("0.6.0", "e3bd5900", "0.6.0"),
         Release("0.7.0", "ba893165", "0.7.0"),
         Release("0.8.0", "9dce71d9", "0.8.0", ("fractions",)),
+        Release("0.9.0", "320ad15ca", "0.9.0", ("rewrites", "tables")),
     )
 }
 *_, LATEST = RELEASES.values()

@@ -37,6 +37,10 @@ HINTED_LARGE = {f"hinted large{n}": random.Random(n).randbytes(140_000) for n in
 HINTED_DELETES = [f"doomed{number}" for number in range(60)]
 ALL_HINTED = (HINTED, HINTED_LARGE, HINTED_DELETES)
 LIMIT_BYTES, FILLER = 1_000_000, bytes(10_000)
+REWRITE = """
+redis.call('ZINCRBY', KEYS[1], 2, 'ada')
+return redis.call('HSETNX', KEYS[2], 'first', 'script')
+"""
 TYPED_WRITES = {
     "HSET hash name ada": 1,
     "HINCRBY hash visits 7": 7,
@@ -319,6 +323,44 @@ def change_fractions(db):
     assert db.hash("prices").incr("fig", 0.5) == 2.75
 
 
+def write_rewrites(db):
+    """A script changes members that a single command would change by Paxos."""
+    assert db.run_commands([["EVAL", REWRITE, 2, "scores", "origins"]]) == [1]
+
+
+def check_rewrites(db):
+    assert [*db.sorted_set("scores").items()] == [(b"ada", 2)]
+    assert db.hash("origins").get("first") == b"script"
+
+
+def change_rewrites(db):
+    assert db.sorted_set("scores").incr("ada") == 3
+    assert db.hash("origins").setdefault("first", b"other") == b"script"
+
+
+def people(db):
+    return db.table("people", indexes={"city": kvclient.Index("city")})
+
+
+def ids_in(db, city):
+    return [name for name, _ in people(db).find(city=city)]
+
+
+def write_tables(db):
+    people(db).put("ada", {"city": "Paris"})
+    people(db).put_many({"ada": {"city": "London"}, "bob": {"city": "Paris"}})
+
+
+def check_tables(db):
+    assert ids_in(db, "Paris") == ["bob"]
+
+
+def change_tables(db):
+    people(db).put("bob", {"city": "London"})
+    assert ids_in(db, "London") == ["ada", "bob"]
+    assert ids_in(db, "Paris") == []
+
+
 def write_conflicts(db):
     """Leave a settled conflict, whose losing value is only in the conflict log."""
     db.put("contested", b"first")
@@ -404,8 +446,7 @@ def exercise(db, prefix):
         db.collection(prefix).put(name, b"v")
     db.hash("total").incr("f", 0.25)
     listed = [key.decode() for key in db.keys(prefix)]
-    kept = [key for key in listed if key[-1] not in "lsz"]  # 0.8.0 lists an emptied key.
-    assert sorted(kept) == [name + each for name in names for each in "hmnpv"], listed
+    assert sorted(listed) == [name + each for name in names for each in "hmnpv"], listed
     assert [key.decode() for key, _ in db.collection(prefix).range()] == names
     assert prefix.encode() in [*db.collections()]
 

@@ -9,22 +9,8 @@ from tests.support.processes.releases import LATEST, ROOT, unpack
 
 pytestmark = pytest.mark.slow
 
-REMOVED_ARGUMENTS = {
-    ("kvclient.bounds.Bounds.__init__", name)
-    for name in ("key_bytes", "keyspace_bytes", "value_bytes", "timeout_s", "ttl_s")
-}
+REMOVED_ARGUMENTS = set()
 """The deliberate removals, each of which the changelog lists with its upgrade step."""
-REMOVED_OBJECTS = {
-    "kvclient.testing.call_faults.calls.shown",
-    "kvclient._base.ttl.ExpiresAt.__post_init__",
-}
-"""Helper functions that the manual has never offered."""
-NEW_BASES = {
-    prefix + name
-    for prefix in ("", "Async")
-    for name in ("Collection", "TypedCollection", "Keyspace", "Listing")
-}
-"""The classes whose private base classes were replaced. A listing is still a generic iterator."""
 
 
 def load(tree):
@@ -33,12 +19,6 @@ def load(tree):
 
 
 def is_deliberate(change):
-    if change.kind is griffe.BreakageKind.CLASS_REMOVED_BASE:
-        return change.obj.name in NEW_BASES
-    if change.kind is griffe.BreakageKind.OBJECT_CHANGED_KIND:
-        return change.obj.name == "__bool__"  # The truth tests that raise.
-    if change.kind is griffe.BreakageKind.OBJECT_REMOVED:
-        return change.obj.path in REMOVED_OBJECTS
     is_removal = change.kind is griffe.BreakageKind.PARAMETER_REMOVED
     return is_removal and (change.obj.path, change.old_value.name) in REMOVED_ARGUMENTS
 

@@ -4,14 +4,11 @@ import asyncio
 
 import pytest
 
-from kvnode.core.ring.features import PeerLevels
 from kvnode.redis.isolation import runs, scripts
 from kvnode.redis.lua import workers
 from kvnode.redis.procedures.steps import sleep
 from kvnode.redis.server import connection
-from kvnode.redis.typed.keys import TypedKey
 from kvnode.redis.typed.lists.home import HomeList
-from kvnode.redis.values import leases
 from tests.support.clients.resp import packed
 from tests.unit.redis.builders import PATIENT, fails
 from tests.unit.runtime.builders import until
@@ -55,24 +52,6 @@ async def test_an_endless_loop_of_commands_ends_and_lets_other_scripts_run(site,
     assert not endless.done()
     assert fails(await endless, "ERR", "10 times script_ms")
     assert await site.connect()("EVAL", "return redis.call('hlen', KEYS[1])", 1, "k") == 0
-
-
-@pytest.mark.parametrize(
-    "commands",
-    [
-        [("EVAL", "return {redis.call('sadd', KEYS[1], 'a')}", 1, "k")],
-        ["WATCH k", "MULTI", "SADD k a", "EXEC"],
-    ],
-    ids=["script", "transaction"],
-)
-@pytest.mark.site(**PATIENT)
-async def test_a_run_keeps_its_locks_during_a_command_that_outlasts_them(
-    site, monkeypatch, commands
-):
-    monkeypatch.setattr(PeerLevels, "supports", lambda *_: False)
-    monkeypatch.setattr(leases, "lease_ms", lambda _: 1_500)
-    delay(monkeypatch, TypedKey, "write", 2)
-    assert (await site.connect().pipeline(*commands))[-1] == [1]
 
 
 @pytest.mark.parametrize("is_script", [True, False])

@@ -21,7 +21,7 @@ Invariants:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain, compress, filterfalse
@@ -154,9 +154,8 @@ class ScanCoordinator:
         limits: Limits,
         *,
         cluster_key: bytes,
-        is_upgraded: Callable[[], bool],
     ) -> None:
-        self._probes = MemberProbes(coordinator.internal, limits, self._start_probe, is_upgraded)
+        self._probes = MemberProbes(coordinator.internal, limits, self._start_probe)
         self._slices = slices
         self._latched = LatchedReads(latches, coordinator.internal, self._start_latched)
         self._replica = replica

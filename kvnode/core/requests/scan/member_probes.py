@@ -66,7 +66,6 @@ class MemberProbes:
         internal: Passes the results of the probes' pages on.
         limits: They say what becomes of an item whose pop was never confirmed.
         start: Starts a page in the node's own session, without queueing it behind the scan.
-        is_upgraded: Returns whether all replicas can omit the members under a watermark.
     """
 
     def __init__(
@@ -74,17 +73,16 @@ class MemberProbes:
         internal: InternalRequests,
         limits: Limits,
         start: Callable[[ClientList], None],
-        is_upgraded: Callable[[], bool],
     ) -> None:
         self._internal, self._limits = internal, limits
-        self._start, self._is_upgraded = start, is_upgraded
+        self._start = start
 
     def run(self, probe: Probe, scan: ClientList, then: _Then) -> None:
         """Start a probe with the quorum and the deadline of a scan. `then` gets its answer."""
         first = probe.key + MEMBER_MARK + probe.key_type.letter
         span = KeyRange(
             first, behind_all(first), probe.key[TOKEN_BYTES:], is_plain=False,
-            watermark=probe.watermark if self._is_upgraded() else 0,
+            watermark=probe.watermark,
         )  # fmt: skip
         request = ClientList(
             0, scan.keyspace, span, ScanDetail.ITEMS, scan.r, 1, scan.deadline_us, is_bare=True,

@@ -29,7 +29,6 @@ from kvnode.redis.typed.homes import StillCounting
 from kvnode.redis.typed.keys import Member, Span, TypedKey
 from kvnode.redis.typed.lists import passes
 from kvnode.redis.typed.summaries import SCANNED_MEMBERS, Inquiry
-from kvnode.redis.values.buffer import is_upgraded
 from kvnode.redis.values.commits import COMMIT_WRITES_MAX
 from kvnode.redis.values.headers import header_write, retire
 from kvnode.redis.values.stored import generation_of
@@ -257,11 +256,10 @@ class HomeList:
     def _await_count(self) -> Steps[None]:
         memory = self.memory
         ends_ms = self.host.wall_ms() + self.host.limits.timeout_ms // 2
-        may_leave = not self._needs_count or is_upgraded(self.host)  # 0.8.0 does not ask again.
         while not memory.is_counted:
             passes.start_pass(self.session, self.key.key, memory)
             is_long = self.host.wall_ms() - memory.pass_began_ms >= _SHORT_PASS_MS
-            if is_long and memory.pass_pages > 1 and may_leave:
+            if is_long and memory.pass_pages > 1:
                 return
             yield from self._await_pass()
             if memory.pass_error is not None and not memory.is_counted:

@@ -22,9 +22,7 @@ from kvnode.redis.state.terms import Attempt, Placement
 from kvnode.redis.typed.homes import call_home, home_procedure
 from kvnode.redis.typed.lists.home import HomeList
 from kvnode.redis.typed.lists.loans import call_list, may_borrow, memory_of
-from kvnode.redis.typed.lists.previous_release import list_push
 from kvnode.redis.typed.lists.storing import list_put, store
-from kvnode.redis.values.buffer import is_upgraded
 from kvnode.redis.values.latching import without_latches
 from kvproto.policy.command_retries import CALL_ID_BYTES
 
@@ -49,9 +47,6 @@ def push(session: Session, key: bytes, end: bytes, items: list[bytes]) -> Steps[
     if attempt is not None and attempt.placement is not None:
         return (yield from _push_for_client(session, attempt, key, end, items))
     host = session.host
-    if not is_upgraded(host):
-        length: Any = yield from call_home(session, key, list_push, [end, b"", *items])
-        return int(length)
     stamp, unique = host.clock.tick(host.wall_ms()), host.random.randbytes(CALL_ID_BYTES)
     first = position(stamp, bool(end), unique)
     if (reply := (yield from _offer(session, key, first, items, is_final=False))).name:

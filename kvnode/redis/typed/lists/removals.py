@@ -19,7 +19,7 @@ from kvnode.redis.typed.lists.home import ITEMS_PER_COMMIT, HomeList, Walk
 from kvnode.redis.typed.lists.loans import borrow_if_alone, call_list
 from kvnode.redis.typed.lists.passes import PAGE_ITEMS
 from kvnode.redis.typed.lists.procedures import FIRST_SEARCH_ITEMS, divide, on_list
-from kvnode.redis.values.buffer import in_one_commit, is_upgraded, undoes_writes
+from kvnode.redis.values.buffer import in_one_commit, undoes_writes
 from kvproto.formats.conditional import Verdict
 
 
@@ -73,7 +73,7 @@ def trim(session: Session, key: bytes, indexes: list[bytes]) -> Steps[None]:
         CommandError: The key has another type, or a request failed.
     """
     rest = session.terms.rest
-    limit = [b"%d" % REMOVALS_PER_REQUEST] if rest and is_upgraded(session.host) else []
+    limit = [b"%d" % REMOVALS_PER_REQUEST] if rest else []
     reply: Any = None
     if (yield from borrow_if_alone(session, key, _longest_unchanged(*map(int, indexes)))):
         reply = yield from call_list(session, key, list_trim, [*indexes, *limit])

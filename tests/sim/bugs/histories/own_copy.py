@@ -11,7 +11,6 @@ from itertools import permutations
 from unittest.mock import patch
 
 from kvnode.core.base.batch import Family
-from kvnode.redis.isolation import runs
 from kvnode.redis.values import buffer
 from kvnode.runtime.clients.requests import ConditionalCall, Read
 from tests.sim.bugs.planted import history
@@ -143,7 +142,7 @@ def reader_cannot_store_its_own_write():
 
 
 @finds("a match outlasts a call to the home")
-@patch.object(buffer, "is_upgraded", lambda _: False)  # Otherwise it would borrow the list.
+@patch.object(buffer, "isolates", lambda *_: False)  # Otherwise it would borrow the list.
 def another_node_creates_a_list_for_a_transaction():
     stage = OwnCopyStage()
     caller = stage.nodes[-1]
@@ -152,20 +151,21 @@ def another_node_creates_a_list_for_a_transaction():
 
 
 @finds("a match outlasts a lease")
-@patch.object(runs, "is_upgraded", lambda _: False)  # Only then does a transaction take locks.
-def key_changes_while_a_transaction_takes_its_lock():
+def key_changes_while_a_transaction_takes_a_lease():
     stage = OwnCopyStage()
     stage.put(KEY, b"old", stage.partner)
-    stage.run(0.1)
+    stage.reply(stage.partner, f"INCR {KEY}:counter")
+    stage.reply(stage.partner, f"SETNX {KEY}:first v")  # Enabling Paxos would end all matches.
+    stage.run(1)
     stage.hold(is_update, [stage.partner], [stage.reader])
     held = stage.delay(stage.reader, takes_lease)
-    lines = "WATCH other", "MULTI", f"GET {KEY}", f"SET {KEY} x", "EXEC"
+    lines = "MULTI", f"GETSET {KEY}:counter 0", "PING", f"GET {KEY}", "EXEC"
     replies = stage.send(stage.reader, *lines)
     stage.until(lambda: held)
     stage.put(KEY, b"new", stage.partner)  # This stands for a holder that has lost its latch.
     held[0]()
     stage.until(lambda: len(replies) == len(lines))
-    stage.expect(replies[-1], ["new", "OK"])
+    stage.expect(replies[-1], ["1", "PONG", "new"])
 
 
 @finds("a match serves later commands")

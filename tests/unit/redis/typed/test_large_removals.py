@@ -8,7 +8,6 @@ from kvclient._calls.commands import decoded
 from kvnode.core.requests.scan import slices
 from kvnode.redis.typed.lists import removals
 from kvnode.redis.typed.zsets import writes
-from kvnode.redis.values import headers
 from kvnode.runtime.clients.own_reads import OwnReads
 from kvproto import kv_pb2 as pb
 from tests.unit.redis.grpc_streams import talking
@@ -36,14 +35,6 @@ async def test_a_divided_trim_keeps_the_same_items_as_a_whole_one(site):
             assert lengths[:-1] == [*range(len(items), len(kept), -MOST)] or kept == items
 
 
-async def test_a_trim_is_not_divided_while_its_home_may_run_an_old_release(site, monkeypatch):
-    monkeypatch.setattr(removals, "is_upgraded", lambda _: False)
-    await site.connect()("RPUSH", "list", *range(9))
-    async with talking(site) as talk:
-        assert not (await talk("LTRIM list -1 -1", may_divide=True)).rest
-    assert await site.connect()("LRANGE", "list", 0, -1) == [b"8"]
-
-
 async def test_a_range_removal_is_divided_only_on_request(site):
     redis = site.connect()
     await redis("ZADD", "z", *[word for number in range(20) for word in (number // 2, number)])
@@ -60,8 +51,7 @@ async def test_a_range_removal_is_divided_only_on_request(site):
     assert await redis("ZRANGE", "z", 0, -1) == [b"0", b"1"]
 
 
-@pytest.mark.parametrize("is_upgraded", [True, False])
-async def test_replicas_list_only_a_first_page_of_a_deleted_hash(site, monkeypatch, is_upgraded):
+async def test_replicas_list_only_a_first_page_of_a_deleted_hash(site, monkeypatch):
     redis, listed, slice_of = site.connect(), [], slices.slice_of
 
     def counting(*arguments, **options):
@@ -73,9 +63,8 @@ async def test_replicas_list_only_a_first_page_of_a_deleted_hash(site, monkeypat
     await redis.pipeline("DEL h", "HSET h new 1")
     monkeypatch.setattr(slices, "slice_of", counting)
     monkeypatch.setattr(OwnReads, "_page", lambda *_: None)
-    monkeypatch.setattr(headers, "is_upgraded", lambda _: is_upgraded)
     assert await redis("HSCAN", "h", 0) == [b"0", [b"new", b"1"]]
-    assert len(listed) <= 129 if is_upgraded else len(listed) == 601
+    assert len(listed) <= 129
 
 
 @pytest.mark.slow

@@ -58,10 +58,10 @@ async def test_an_edit_counts_once_if_the_home_stops_responding(
 
 
 @pytest.mark.parametrize(("command", "reply", "left"), EDITS)
-async def test_an_edit_runs_at_the_home_during_an_upgrade(
+async def test_an_edit_runs_at_the_home_if_its_latch_does_not_isolate_it(
     site, monkeypatch, home_calls, command, reply, left
 ):
-    monkeypatch.setattr(buffer, "is_upgraded", lambda _: False)
+    monkeypatch.setattr(buffer, "isolates", lambda *_: False)
     redis = site.connect()
     await redis("SET", "k", "text")
     assert fails(await redis(*command.split()), "WRONGTYPE")

@@ -9,7 +9,7 @@ import pytest
 from kvnode.redis.procedures.steps import wait
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state import list_entries
-from kvnode.redis.typed.lists import home, passes, previous_release, pushes, storing
+from kvnode.redis.typed.lists import home, passes, pushes, storing
 from kvnode.runtime.clients.requests import Read, ScanRequest, Write
 from kvproto import kv_pb2 as pb
 from tests.unit.redis.grpc_streams import Call, in_ms, talking, values
@@ -153,16 +153,6 @@ async def test_a_push_needs_a_position_with_its_call_id(site):
             attempt = pb.Attempt(call_id=os.urandom(8), began=now(site), position=position)
             response = await talk("RPUSH k a", until=in_ms(site, 9_000), attempt=attempt)
             assert response.failure.code == pb.INVALID_REQUEST
-
-
-async def test_the_pushes_of_the_previous_release_are_served(site):
-    for end, must_exist, item, length in [(1, 1, b"x", 0), (1, 0, b"a", 1), (0, 1, b"b", 2)]:
-        arguments = b"1" * end, b"1" * must_exist, item
-        assert await at_home(site, previous_release.list_push, b"k", *arguments) == length
-    placed = list_entries.position(now(site), True, b"unique"), b"c"
-    with pytest.raises(CommandError) as declined:  # After this code, its node calls `list_push`.
-        await at_home(site, previous_release.list_push_at, b"k", *placed)
-    assert (declined.value.code, await items(site)) == ("TRYAGAIN", "ba")
 
 
 # ---- while a new home counts a long list -------------------------------------------------------

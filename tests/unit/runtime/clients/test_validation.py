@@ -365,7 +365,6 @@ def test_a_write_that_never_expires_ignores_the_default_ttl() -> None:
 def test_a_forwarded_write_without_expiry_gets_no_default_ttl() -> None:
     known, message = validator(WIDE), peer_pb2.Forwards()
     encode_forwards(known, message, [put(keyspace=MORTAL, key=encode_key("mortal", b"k"))])
-    # A node of 0.8.0 sends "never" explicitly.
     for columns in (message.puts, puts(), puts(expires_ms=[EXPIRES_MS_MAX])):
         (found,), _ = decode_puts(known, columns, ["mortal"], is_forwarded=True)
         assert found.operation.expires_ms == 0

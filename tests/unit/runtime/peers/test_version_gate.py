@@ -1,4 +1,4 @@
-"""Peers of a release before 0.8.0 are refused, and the node that was started later exits."""
+"""Peers of a release before 0.9.0 are refused, and the node that was started later exits."""
 
 import struct
 from dataclasses import replace
@@ -32,7 +32,7 @@ def who_exits(own_uptime_s, theirs, *, peer="n2", cluster=None):
     failures, times = [], iter([0, int(1e6 * own_uptime_s)])
     gate = VersionGate(node(cluster), fail=failures.append, now_us=times.__next__)
     refusal = gate.refuse(peer, theirs)
-    assert peer in refusal.why and "0.8.0" in refusal.why
+    assert peer in refusal.why and "0.9.0" in refusal.why
     assert all(str(failure) == refusal.why for failure in failures)
     return ["this node"] * len(failures) + ["the peer"] * refusal.is_final
 
@@ -63,7 +63,7 @@ def test_refusal_by_an_outdated_member_stops_only_a_joining_node():
     ]
 
 
-@pytest.mark.parametrize("level", range(8))
+@pytest.mark.parametrize("level", range(9))
 async def test_hello_of_an_outdated_peer_is_refused_and_changes_nothing(level):
     async with Site() as site:
         written = site.engine.written
@@ -75,7 +75,7 @@ async def test_hello_of_an_outdated_peer_is_refused_and_changes_nothing(level):
         await talk.send(first)
         answer = (await next_response(talk)).hello
         assert (answer.refused, answer.final) == (True, True)
-        assert "0.8.0" in answer.reason
+        assert "0.9.0" in answer.reason
         assert (site.engine.written, site.local.topology.epoch) == (written, 1)
         assert not site.pump.failed.done()
         await linked(site)
@@ -95,19 +95,19 @@ async def test_node_that_dials_a_running_outdated_peer_exits_and_keeps_its_start
         stored = rig.driven.engine.multi_get(Family.META, [b"start"])
         rig.other.hello.MergeFrom(outdated(3_600))
         await rig.other.server.start()
-        with pytest.raises(ServeError, match=r"n2 .* 0\.8\.0"):
+        with pytest.raises(ServeError, match=r"n2 .* 0\.9\.0"):
             await rig.driven.pump.failed
         assert not rig.peer.is_up
         assert rig.local.peers.newest("n2").incarnation == 0
         assert rig.driven.engine.multi_get(Family.META, [b"start"]) == stored
 
 
-async def test_peer_of_0_8_0_is_linked_with():
+async def test_peer_of_0_9_0_is_linked_with():
     async with Rig(starts=False) as rig:
-        rig.other.hello.feature_level = 8
+        rig.other.hello.feature_level = 9
         await rig.other.server.start()
         await rig.up()
-        assert not rig.local.node.peer_levels.supports(2, FeatureLevel.V0_9)
+        assert not rig.local.node.peer_levels.supports(2, FeatureLevel.V0_10)
 
 
 def test_level_of_a_newer_release_counts_as_the_current_one():
@@ -118,14 +118,14 @@ def test_level_of_a_peer_is_remembered_until_the_peer_is_downgraded():
     engine = FaultyEngine()
     start(engine).handshaker.on_hello(new_hello(node="n2", incarnation=21, start_number=1))
     second = start(engine, 12)
-    assert second.node.peer_levels.supports(2, FeatureLevel.V0_9)
+    assert second.node.peer_levels.supports(2, FeatureLevel.V0_10)
     second.handshaker.on_hello(
-        peer_pb2.Hello(node="n2", incarnation=22, start_number=2, feature_level=8)
+        peer_pb2.Hello(node="n2", incarnation=22, start_number=2, feature_level=9)
     )
-    assert not start(engine, 13).node.peer_levels.supports(2, FeatureLevel.V0_9)
+    assert not start(engine, 13).node.peer_levels.supports(2, FeatureLevel.V0_10)
 
 
-@pytest.mark.parametrize("level", range(1, 9))
+@pytest.mark.parametrize("level", range(1, 10))
 def test_store_that_remembers_the_level_of_an_earlier_release_opens(level):
     engine = FaultyEngine()
     first = start(engine)
@@ -136,8 +136,7 @@ def test_store_that_remembers_the_level_of_an_earlier_release_opens(level):
     engine.write(batch)
 
     second = start(engine, 12)
-    members = second.topology.members[:3]
-    assert second.node.peer_levels.lacking(FeatureLevel.V0_9, members) == ["n2", "n3"]
+    assert second.node.peer_levels.lacking(FeatureLevel.V0_10)[:2] == ["n2", "n3"]
     assert "n2" not in second.node.proposer.obstacle()
     second.handshaker.on_hello(new_hello(node="n2", incarnation=22, start_number=2))
-    assert start(engine, 13).node.peer_levels.lacking(FeatureLevel.V0_9, members) == ["n3"]
+    assert start(engine, 13).node.peer_levels.lacking(FeatureLevel.V0_10)[:1] == ["n3"]

@@ -86,7 +86,6 @@ def test_a_page_reads_each_entry_if_no_replicas_agree():
 
 
 def test_a_replica_that_omits_nothing_agrees_with_one_that_does(monkeypatch):
-    """That is how a node of 0.8.0 responds. It is never sent a watermark above 0."""
     cluster, slice_of, calls = scan_cluster(), slices.slice_of, itertools.count()
 
     def every_other_in_full(request, *arguments, **options):

@@ -1,12 +1,9 @@
 """A scan lists a typed key exactly if the key has a member."""
 
-from itertools import permutations
-
 import pytest
 
 from kvnode.core.messages.scans import ScanDetail
 from kvnode.core.requests.key_ranges import keys_of
-from kvnode.core.ring.features import CURRENT_LEVEL, OLDEST_LEVEL
 from kvnode.core.settings import Limits
 from kvnode.core.typed_keys import MEMBER_MARK, RETURNING, KeyType
 from kvnode.core.versions.hlc import timestamp
@@ -63,12 +60,8 @@ def test_an_emptied_key_is_not_listed_but_keeps_its_records_and_takes_a_new_memb
     assert listed(cluster) == [KEY]
 
 
-@pytest.mark.parametrize("is_upgraded", [False, True])
-def test_deleted_members_and_those_of_another_type_do_not_count(is_upgraded):
+def test_deleted_members_and_those_of_another_type_do_not_count():
     cluster = Cluster(3)
-    numbers = [each.number for each in cluster.topology.members]
-    for here, peer in permutations(numbers, 2):
-        cluster[here].node.peer_levels.record(peer, CURRENT_LEVEL if is_upgraded else OLDEST_LEVEL)
     for number in range(40):
         cluster.put(member(b"%d" % number), b"v")
     cleared = timestamp(cluster.wall_ms + 1)
