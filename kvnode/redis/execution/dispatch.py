@@ -97,7 +97,7 @@ _READ, _PUT, _PUSH, _MEMBERS = Order.READ, Order.PUT, Order.PUSH, Order.MEMBERS
 """Access to enum members is slow."""
 _SCRIPTS = frozenset(("EVAL", "EVAL_RO", "EVALSHA", "EVALSHA_RO"))
 _RUN_OTHERS = _SCRIPTS | {"EXEC"}
-_QUEUED = Status("QUEUED")
+QUEUED = Status("QUEUED")
 
 
 @dataclass(slots=True)
@@ -367,7 +367,7 @@ def prepare(session: Session, arguments: list[bytes]) -> Call:
             raise _too_many("command", NAMED_KEYS_MAX, "keys")
         if transaction is not None and Allowed.IN_MULTI not in command.allowed:
             _queue(session, transaction, command, arguments)
-            return Call(None, arguments, reply=_QUEUED)
+            return Call(None, arguments, reply=QUEUED)
         require_rights(session, command, arguments)
         if session.is_subscribed and session.protocol == 2:
             _require_allowed_while_subscribed(command)

@@ -6,12 +6,12 @@ Invariants:
   closes. Only malformed input, a limit on memory, or the state of the node or the user does.
 - A client that does not read its replies gets no further commands run. Its input is still read, up
   to `client_bytes`, because many clients write a whole pipeline before they read any reply.
-- A command that has begun runs to its end even if its client disconnects, unless it is a long
-  script. A blocked command ends without a reply as soon as its client stops sending, or its
-  connection is to be closed.
+- A blocked command ends without a reply as soon as its client stops sending, or its connection is
+  to be closed. Any other slow command keeps its client waiting (kvnode.redis.server.keepalive).
 - A client has *given up* if it stops sending while it waits for a reply, or during a stall of the
   process. None of its commands then begins, because it may have repeated them elsewhere and made
-  further changes. They get errors, in case the client has closed only its sending half.
+  further changes, and a running one stores nothing unless it has begun to. They get errors, in case
+  the client has closed only its sending half.
 - The commands of a client that only sends and leaves still run, even after its connection has
   broken. Until they end, the session stays open, so that every limit and reason to close applies.
 - A connection returns to the event loop after a few milliseconds, however much input it has.
@@ -28,11 +28,12 @@ from operator import attrgetter
 from time import monotonic
 from typing import NamedTuple, cast
 
-from kvnode.redis.execution.dispatch import WAVE_COMMANDS_MAX, Call, Wave, prepare
+from kvnode.redis.execution.dispatch import QUEUED, WAVE_COMMANDS_MAX, Call, Wave, prepare
 from kvnode.redis.execution.resends import ResendGuard
 from kvnode.redis.procedures.driver import Driver, Run
 from kvnode.redis.protocol.parser import CommandParser, HttpRequest, ProtocolError
 from kvnode.redis.protocol.replies import CommandError, Reply, encode, error_line
+from kvnode.redis.server.keepalive import KeepAlive
 from kvnode.redis.server.receipts import Receipts
 from kvnode.redis.state.logins import NOBODY
 from kvnode.redis.state.session import Session
@@ -48,7 +49,10 @@ from kvproto.transport.tls_transport import TlsTransport
 log = logging.getLogger(__name__)
 
 READ_AHEAD_BYTES = 1 << 20
-"""Reading pauses while this many bytes of commands wait for earlier commands to end."""
+"""Reading pauses while this many bytes of commands wait for earlier commands to end.
+
+After a second the limit is `client_bytes`, because the client's write could time out.
+"""
 UNREAD_BYTES_MAX = 2 << 20
 """No command begins while more than this many bytes of replies wait for the client."""
 WAVE_BYTES = 4 << 20
@@ -71,6 +75,11 @@ on the client's machine. The node then reads for this long before it runs a comm
 """
 _WAITS_S = 0.05
 """A client that is still connected this long after a wave has begun is waiting for its replies."""
+_LONG_TRANSACTION = 100
+"""If a transaction has this many commands, its replies are held for `_WAITS_S` when its input ends.
+
+The gap is probably only the network's, and its EXEC will need those replies.
+"""
 _GIVEN_UP = "the connection was closed while the command was delayed, and nothing was changed"
 _FINAL_BLOCKING_POPS = frozenset(("BZPOPMIN", "BZPOPMAX", "BZMPOP"))
 _FINAL_POPS = _FINAL_BLOCKING_POPS | {"SPOP", "ZPOPMIN", "ZPOPMAX", "ZMPOP"}
@@ -134,6 +143,7 @@ class RedisConnection(asyncio.Protocol):
         self._running: list[Call] = []
         self._wave_run: Run | None = None
         self._resends = ResendGuard()
+        self._keep_alive = KeepAlive(self._keep_waiting)
         self._error: ProtocolError | None = None
         self._out: list[bytes] = []
         self._out_bytes = 0
@@ -255,7 +265,7 @@ class RedisConnection(asyncio.Protocol):
 
     def push(self, data: bytes) -> None:
         """Send an encoded message that is not the reply to a command."""
-        self._out.append(data)
+        self._out += self._keep_alive.release(), data
         self._flush()
 
     def hold(self, size: int) -> None:
@@ -329,7 +339,11 @@ class RedisConnection(asyncio.Protocol):
                     break
         finally:
             self._is_advancing = False
-        if not is_drained and self._wait_timer is None:
+        if is_drained:
+            self._keep_alive.stop()
+        if self._keep_alive.held and not self._may_hold_replies(is_drained):
+            self._out.append(self._keep_alive.release())
+        if (self._keep_alive.held or not is_drained) and self._wait_timer is None:
             self._wait_timer = self._loop.call_later(_WAITS_S, self._note_waiting)
         # This precedes the replies, because a client may stop sending as soon as it has them.
         if self._is_overdue and is_drained and not self.input_bytes:
@@ -365,6 +379,11 @@ class RedisConnection(asyncio.Protocol):
 
     def _note_waiting(self) -> None:
         self._wait_timer = None
+        if self._is_running or self._waiting or self._backlog:
+            self._keep_alive.start()
+        elif self._keep_alive.held:
+            self._out.append(self._keep_alive.release())
+            self._flush()
         if not (self._is_running or self._waiting or self.input_bytes):
             return
         since = self.active_at if self._has_stayed else self._received_at
@@ -375,6 +394,26 @@ class RedisConnection(asyncio.Protocol):
         elif not self._has_stopped_sending():
             self._has_stayed = True
             self._note_waiting()
+
+    def _may_hold_replies(self, is_drained: bool) -> bool:
+        """Return whether the client is not waiting for its `QUEUED` replies before it goes on."""
+        if self.is_closing or self.has_eof:
+            return False
+        transaction = self.session.transaction
+        is_long = transaction is not None and len(transaction.commands) >= _LONG_TRANSACTION
+        return not is_drained or (is_long and self._keep_alive.held > 1)
+
+    def _keep_waiting(self) -> None:
+        """Keep a client from timing out, unless it has asked to be blocked."""
+        session = self.session
+        if self.has_gone or (session.waiter is not None and session.waiter.is_blocked):
+            return
+        is_subscribing = any(x.command and x.command.group == "pubsub" for x in self._running)
+        if not (self.unsent_bytes or is_subscribing):
+            self._out.append(self._keep_alive.sign_of_life(session))
+            self._flush()
+        if not self.is_closing:
+            self._limit_input(is_drained=False)
 
     def _has_stopped_sending(self) -> bool:
         return self.has_gone or has_stopped_sending(self._transport)
@@ -445,9 +484,13 @@ class RedisConnection(asyncio.Protocol):
         is_last = not (self._waiting or self._backlog or self._parser.buffered_bytes)
         replies = self._resends.screen(map(_COMMAND_OF, calls), replies, is_last=is_last)
         parts: list[bytes] = []
-        protocol = self.session.protocol
-        for reply in () if self._has_hung_up else replies:
-            encode(reply, protocol, parts)
+        protocol, keep_alive = self.session.protocol, self._keep_alive
+        if self.session.transaction is not None and all(each is QUEUED for each in replies):
+            keep_alive.held += len(replies)
+        else:
+            parts.append(keep_alive.release())
+            for reply in () if self._has_hung_up else replies:
+                encode(reply, protocol, parts)
         data = b"".join(parts)
         size, count = len(data), len(replies)
         self._out.append(data)
@@ -517,7 +560,8 @@ class RedisConnection(asyncio.Protocol):
         elif not self._may_read_ahead():
             most = 0
         else:
-            most = limits.client_bytes if self._is_overdue else READ_AHEAD_BYTES
+            is_delayed = self._is_overdue or self._keep_alive.has_ticked
+            most = limits.client_bytes if is_delayed else READ_AHEAD_BYTES
         should_pause = not is_drained and waiting > most
         if not (should_pause and waits_for_reader):
             self._set_timer(None)
@@ -577,6 +621,7 @@ class RedisConnection(asyncio.Protocol):
         self.session.interrupt()
         self._drop_input()
         self._set_timer(None)
+        self._keep_alive.stop()
         self._ticket.release()
         if self.session.login is not None:
             self.session.login.close()

@@ -24,6 +24,7 @@ from kvnode.redis.state.shared_calls import ALONE, Alone, Share, next_pass
 from kvnode.redis.state.terms import Attempt
 from kvnode.redis.typed.keys import MEMBERS_PER_STEP, Attempts
 from kvnode.redis.values.buffer import buffer_of, store_now
+from kvnode.redis.values.latching import NotBegun
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -85,8 +86,8 @@ def _write_together(
             results = iter((yield from write(changes, _attempts_of(parts))))
             yield from store_now(session)
     except CommandError as error:
-        # After ERR no member was written, and the error may concern only one of the commands.
-        if error.code == "ERR" and len(parts) > 1:
+        # After these no member was written, and the error may concern only one of the commands.
+        if (error.code == "ERR" or isinstance(error, NotBegun)) and len(parts) > 1:
             return [ALONE] * len(parts)
         raise
     return [list(islice(results, len(part))) for part, _ in parts]

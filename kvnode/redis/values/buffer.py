@@ -19,7 +19,7 @@ Invariants:
   Only a pipeline's command on one key goes on, as a write that follows theirs.
 
 - A command that has stored nothing starts again if it loses a latch.
-- A run that has stored nothing ends once its caller has given up.
+- A command that has stored nothing ends once its caller has given up.
 - A run that has stored something ends with its result or with UNCERTAIN.
 """
 
@@ -227,7 +227,8 @@ class WriteBuffer:
         if not (self._drafts or self.is_run) and all(type(each) is Read for each in requests):
             responses: list[Any] = yield step
             return responses
-        self._require_caller()
+        if self.is_run:
+            self._require_caller()
         waits = [*map(self._waits, requests)]
         if None in waits:
             yield from self.store()
@@ -398,6 +399,8 @@ class WriteBuffer:
         try:
             if self._drafts or (self.is_run and not is_done):
                 yield from self._store_drafts()
+            elif not is_final:
+                self._require_caller()
         finally:
             self.is_open &= self.is_run
 
@@ -489,7 +492,7 @@ class WriteBuffer:
             raise CommandError(_LOST_LATCH, "UNCERTAIN")
 
     def _require_caller(self) -> None:
-        if self.is_run and not self.has_stored and self.session.client.has_given_up:
+        if not self.has_stored and self.session.client.has_given_up:
             self.failure = NotBegun()
             raise self.failure
 
