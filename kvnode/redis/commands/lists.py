@@ -42,8 +42,7 @@ _KEYS_AND_TIMEOUT = Keys(1, -2, 1)
 
 _PUSH = (
     f"An item must be {CLAIM_BYTES} bytes smaller than `value_bytes`. Items that were pushed on "
-    "both sides of a partition merge in the order of their timestamps. While a node counts a "
-    "long list, as after a failure, the returned length can be an estimate."
+    "both sides of a partition merge in the order of their timestamps."
 )
 _IN_DOUBT = (
     "If the client's node fails around the time of the reply, the item is offered again later "

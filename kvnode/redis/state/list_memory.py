@@ -137,7 +137,7 @@ class ListMemory:
     newest: int = 0
     """The highest timestamp among the items and their positions."""
     length: int = 0
-    """It is only an estimate until `is_counted`."""
+    """It means nothing unless `has_length`."""
     pushes: list[Push] = field(default_factory=list)
     stretches: Stretches = field(default_factory=Stretches)
     last_pushed: dict[bool, bytes] = field(default_factory=dict)
@@ -153,6 +153,11 @@ class ListMemory:
 
     is_counted: bool = False
     """Whether a pass has ended since the memory was last invalidated."""
+    has_length: bool = False
+    """Whether a pass or a measurement (kvnode.redis.typed.lists.lengths) has found the length."""
+    measuring: asyncio.Event | None = None
+    """Exists while a measurement runs, and is set when it ends."""
+    measured_ms: int = 0
     invalidations: int = 0
     is_suspect: bool = False
     """Whether the length may be wrong, so that the next pass should come soon."""
@@ -199,7 +204,7 @@ class ListMemory:
 
     def invalidate(self) -> None:
         """Have the list counted again. The stretches stay, because a pass only adds some."""
-        self.is_counted = self.is_covered = False
+        self.is_counted = self.has_length = self.is_covered = False
         self.invalidations += 1
         self.surveyed.clear()
         self.last_pushed.clear()

@@ -36,9 +36,6 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
 
     With a `Client` it is a `Sequence`. Calls that remove or replace single items need a majority of
     the key's replicas. Every call raises `WrongType` if the key has another type.
-
-    A push does not wait while a node counts a long list, as after a failure or a restart. The
-    length that it returns is then an estimate, whereas `length` waits for the count.
     """
 
     _type_name = "list"

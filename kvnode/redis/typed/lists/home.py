@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from kvnode.core.constants import PAGE_KEYS
 from kvnode.core.jobs.summaries.summary import Question
 from kvnode.core.typed_keys import KeyType
-from kvnode.redis.procedures.steps import Steps, execute, wait
+from kvnode.redis.procedures.steps import Steps, execute, sleep, wait
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state import list_entries
 from kvnode.redis.state.key_queues import await_turn
@@ -27,7 +27,7 @@ from kvnode.redis.state.list_memory import ListMemory, Watch
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.homes import StillCounting
 from kvnode.redis.typed.keys import Member, Span, TypedKey
-from kvnode.redis.typed.lists import passes
+from kvnode.redis.typed.lists import lengths, passes
 from kvnode.redis.typed.summaries import SCANNED_MEMBERS, Inquiry
 from kvnode.redis.values.commits import COMMIT_WRITES_MAX
 from kvnode.redis.values.headers import header_write, retire
@@ -41,8 +41,6 @@ ITEMS_PER_COMMIT = COMMIT_WRITES_MAX - 1
 """The header is written with them."""
 _MARK_TICKS = 64
 _PASS_POLL_S = 0.1
-_SHORT_PASS_MS = 250
-"""A command holds its latch, so it waits at the home only for a pass that is younger than this."""
 _STRAYS = 32
 """So many items may have been requeued or stored late in front of a claim."""
 _SLOW_PAGE_MS = 50
@@ -104,7 +102,6 @@ class HomeList:
         """
         results = yield from self.key.open_with(reads)
         if self.memory.changes is not None:  # The command has borrowed the memory.
-            # Only a list that its home is still counting may have an estimated length.
             needs_count = self._needs_count or self.key.watermark != self.memory.watermark
             self._check_watermark()
             while needs_count and not self.memory.is_counted:
@@ -183,11 +180,12 @@ class HomeList:
             passes.start_pass(self.session, key.key, memory)
             if should_wait:
                 yield from self._await_short_pass()
+        yield from self._await_measurement()
 
     def _count_again(self) -> None:
         """Have a pass come soon, because another home has changed the list."""
         memory, now_ms = self.memory, self.host.wall_ms()
-        memory.is_suspect = True
+        memory.is_suspect, memory.has_length = True, False
         if passes.is_recount_costly(memory, now_ms):
             overlap = 2 * self.host.limits.timeout_ms << LOGICAL_BITS
             memory.cover_since(max(1, min(memory.newest, now_ms << LOGICAL_BITS) - overlap))
@@ -223,8 +221,6 @@ class HomeList:
             memory.clear()  # A delete or an expiry has removed every item.
         else:
             memory.invalidate()
-            if watermark > memory.watermark:
-                memory.length = 0  # That is the best estimate after a delete or an expiry.
         memory.generation, memory.watermark = generation, watermark
 
     def _take_over(self, is_probe: bool) -> Steps[None]:
@@ -258,14 +254,13 @@ class HomeList:
         ends_ms = self.host.wall_ms() + self.host.limits.timeout_ms // 2
         while not memory.is_counted:
             passes.start_pass(self.session, self.key.key, memory)
-            is_long = self.host.wall_ms() - memory.pass_began_ms >= _SHORT_PASS_MS
+            is_long = self.host.wall_ms() - memory.pass_began_ms >= passes.SHORT_PASS_MS
             if is_long and memory.pass_pages > 1:
                 return
             yield from self._await_pass()
             if memory.pass_error is not None and not memory.is_counted:
-                is_lost = memory.pass_error.reason is Reason.DATA_LOST
-                if is_lost and self.session.moment.accepts_loss:
-                    return  # A push needs no count.
+                if self._accepts_lost_items:
+                    return
                 if not self.session.terms.r:
                     raise memory.pass_error
                 yield from self.count_alone()  # A pass needs the keyspace's r, unlike this read.
@@ -273,14 +268,43 @@ class HomeList:
             if self.host.wall_ms() >= ends_ms:
                 return
 
-    def await_length(self) -> Steps[int]:
-        """Return the length once it is counted, or an estimate if the pass is taking long."""
-        memory, most_ms = self.memory, self.host.limits.timeout_ms // 2
-        while memory.passing and not memory.is_counted:
-            if self.host.wall_ms() - memory.pass_began_ms >= most_ms:
-                break
-            yield from self._await_pass()
-        return memory.length
+    @property
+    def _accepts_lost_items(self) -> bool:
+        """Whether nobody can count the list, and the command is a push that may go on anyway."""
+        error = self.memory.pass_error
+        is_lost = error is not None and error.reason is Reason.DATA_LOST
+        return is_lost and self.session.moment.accepts_loss
+
+    def require_length(self) -> Steps[None]:
+        """Make sure that the memory has the length, although it may not cover the whole list.
+
+        Raises:
+            StillCounting: Neither a pass nor the replicas' summaries have the length yet.
+            CommandError: A read failed.
+        """
+        memory = self.memory
+        if memory.has_length or self._accepts_lost_items:
+            return
+        yield from lengths.measure(self.key, memory)
+        if memory.changes is not None:
+            yield from self._count_borrowed()
+        yield from self._await_measurement()
+        if not memory.has_length:
+            raise StillCounting
+
+    def _count_borrowed(self) -> Steps[None]:
+        """Find the length for a run, which cannot release its latches and try again."""
+        ends_ms = self.host.wall_ms() + self.host.limits.timeout_ms // 2
+        while not self.memory.has_length:
+            if self.host.wall_ms() < ends_ms:
+                yield from sleep(lengths.RETRY_MS / 1_000)
+                yield from lengths.measure(self.key, self.memory)
+            else:
+                yield from passes.count(self.session, self.key.key, self.memory)
+
+    def _await_measurement(self) -> Steps[None]:
+        if self.memory.measuring is not None:
+            yield from wait(_await_briefly(self.memory.measuring))
 
     def _await_short_pass(self) -> Steps[None]:
         """Wait briefly for a pass, and on a slow node for as long as it reads its first page."""

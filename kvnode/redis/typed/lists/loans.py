@@ -220,6 +220,7 @@ def _unpack(memory: ListMemory, state: list[Any]) -> None:
     for name, number in zip(_NUMBERS, state, strict=False):
         setattr(memory, name, int(number))
     is_counted, is_covered, left, right, *bounds = state[len(_NUMBERS) :]
-    memory.is_counted, memory.is_covered = bool(is_counted), bool(is_covered)
+    memory.is_counted = memory.has_length = bool(is_counted)
+    memory.is_covered = bool(is_covered)
     memory.last_pushed = {end: name for end, name in ((False, left), (True, right)) if name}
     memory.stretches.ranges = [*zip(bounds[::2], bounds[1::2], strict=True)]

@@ -16,11 +16,14 @@ from kvnode.redis.state.list_entries import FIRST, LAST, after, claim_in, offset
 from kvnode.redis.state.list_memory import ListMemory, Watch
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.keys import Member, Span, TypedKey
+from kvnode.redis.typed.lists.lengths import keep_summaries
 from kvnode.redis.values.wholes import patiently
 from kvproto.formats.timestamps import ms_of_hlc
 
 PAGE_ITEMS = 128
 """The items in one page of a pass. The core does not throttle pages of up to this size."""
+SHORT_PASS_MS = 250
+"""A command holds its latch, so it waits at the home only for a pass that is younger than this."""
 _INTERVAL_MIN_MS, _INTERVAL_MAX_MS = 1_000, 600_000
 _REST_TIMES, _SUSPECT_REST_TIMES = 20, 4
 """The time between two passes, as a multiple of the time that the last one took."""
@@ -93,6 +96,8 @@ def _run(session: Session, key: bytes, ended: asyncio.Event) -> Steps[None]:
             took_ms = max(0, memory.passed_ms - began_ms)
             memory.pass_took_ms = min(took_ms, memory.pass_pages * _PAGE_MS_MAX)
             ended.set()
+    if memory.is_counted and memory.pass_took_ms >= SHORT_PASS_MS:
+        yield from keep_summaries(session, key, memory.watermark)
 
 
 def count(session: Session, name: bytes, memory: ListMemory) -> Steps[bool]:
@@ -117,13 +122,12 @@ def count(session: Session, name: bytes, memory: ListMemory) -> Steps[bool]:
                 _count_to(watch, page.members[-1].name if page.cursor else LAST, len(items))
             if not page.cursor:
                 memory.length, memory.is_counted = max(0, watch.count), True
+                memory.has_length = True
                 return True
             if why := host.why_closed():
                 raise CommandError(why, "TRYAGAIN")
             if memory.is_counted:
                 yield from sleep(min(1.0, max(0, host.wall_ms() - began_ms) / 1_000))
-            else:
-                memory.length = max(memory.length, watch.count)
             began_ms = host.wall_ms()
             memory.pass_pages += 1
             page = yield from key.page(_ALL, PAGE_ITEMS, page.cursor)

@@ -6,7 +6,9 @@ the client's connection. A name holds the time at which the push began, and is t
 A push must follow every push and delete that had ended before it began, whatever the clocks say. A
 home therefore declines a first attempt that would not, and replies with a later position.
 
-Invariant: an item keeps its name once it may have been stored.
+Invariants:
+- An item keeps its name once it may have been stored.
+- A home stores a push only once it has the list's length, so the reply is no estimate.
 """
 
 from __future__ import annotations
@@ -23,7 +25,6 @@ from kvnode.redis.typed.homes import call_home, home_procedure
 from kvnode.redis.typed.lists.home import HomeList
 from kvnode.redis.typed.lists.loans import call_list, may_borrow, memory_of
 from kvnode.redis.typed.lists.storing import list_put, store
-from kvnode.redis.values.latching import without_latches
 from kvproto.policy.command_retries import CALL_ID_BYTES
 
 
@@ -32,7 +33,7 @@ class Offered(NamedTuple):
 
     length: int
     is_estimate: bool = False
-    """Whether the home is still counting the list."""
+    """Never set. Nodes of 0.9.0 expect this field."""
     name: bytes = b""
     """The name that the first item must get instead, if nothing was stored."""
 
@@ -51,17 +52,13 @@ def push(session: Session, key: bytes, end: bytes, items: list[bytes]) -> Steps[
     first = position(stamp, bool(end), unique)
     if (reply := (yield from _offer(session, key, first, items, is_final=False))).name:
         reply = yield from _offer(session, key, reply.name, items, is_final=True)
-    if reply.is_estimate and session.may_block:
-        counting: Steps[Any] = call_home(session, key, list_await_length, [])
-        with suppress(CommandError):
-            return max(reply.length, int((yield from without_latches(session, counting))))
     return reply.length
 
 
 def _push_for_client(
     session: Session, attempt: Attempt, key: bytes, end: bytes, items: list[bytes]
 ) -> Steps[int]:
-    """Make one attempt of a client that has named its items. The length may be an estimate."""
+    """Make one attempt of a client that has named its items."""
     assert attempt.placement is not None
     stamp, is_final = attempt.placement
     first = position(stamp, bool(end), attempt.call_id)
@@ -84,12 +81,13 @@ def _offer(
     except CommandError as error:
         if error.code == "UNCERTAIN" and not may_borrow(session):
             with suppress(CommandError):
-                return Offered((yield from _repeat(session, key, first, items)), is_estimate=True)
+                return Offered((yield from _repeat(session, key, first, items)))
         raise
     return Offered(*reply)
 
 
 def _repeat(session: Session, key: bytes, first: bytes, items: list[bytes]) -> Steps[int]:
+    yield from call_list(session, key, list_await_length, [])
     arguments = [first, b"%d" % abs(offset_of(first)), *items]
     reply: Any = yield from call_home(session, key, list_put, arguments)
     return int(reply)
@@ -108,16 +106,20 @@ def list_offer(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Re
     with memory_of(session, key) as memory:
         home = HomeList(session, key, memory, writes=True, is_push=True)
         yield from home.open()
-        stamp, is_estimate = abs(offset_of(first)), not memory.is_counted
+        yield from home.require_length()
+        stamp = abs(offset_of(first))
         if first in memory.in_flight:
             raise CommandError("a repeat of this push has overtaken it", "UNCERTAIN")
         if is_final or max(memory.newest, home.key.watermark) < stamp <= home.key.stamp:
-            return [*Offered((yield from store(home, first, stamp, items)), is_estimate)]
+            return [*Offered((yield from store(home, first, stamp, items)))]
         return [*Offered(0, name=home.next_name(is_right=offset_of(first) > 0))]
 
 
 @home_procedure(reads=True)
 def list_await_length(session: Session, key: bytes, _: list[bytes]) -> Steps[Reply]:
-    """Do as `HomeList.await_length`."""
+    """Return the length, as a push needs it. Raise StillCounting if the home does not have it."""
     with session.host.lists.use(session.keyspace, key) as memory:
-        return (yield from HomeList(session, key, memory, writes=False).await_length())
+        home = HomeList(session, key, memory, writes=True, is_push=True)
+        yield from home.open()
+        yield from home.require_length()
+        return home.memory.length

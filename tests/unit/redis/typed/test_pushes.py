@@ -6,10 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from kvnode.core.jobs.summaries.cache import SummaryCache
 from kvnode.redis.procedures.steps import wait
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state import list_entries
-from kvnode.redis.typed.lists import home, passes, pushes, storing
+from kvnode.redis.typed.lists import passes, pushes, storing
 from kvnode.runtime.clients.requests import Read, ScanRequest, Write
 from kvproto import kv_pb2 as pb
 from tests.unit.redis.grpc_streams import Call, in_ms, talking, values
@@ -172,7 +173,7 @@ def stall_count(monkeypatch):
 
     def slow_down():
         monkeypatch.setattr(passes, "TypedKey", SlowKey)
-        monkeypatch.setattr(home, "_SHORT_PASS_MS", 0)
+        monkeypatch.setattr(passes, "SHORT_PASS_MS", 0)
         return may_end.set
 
     return slow_down
@@ -186,12 +187,12 @@ async def test_a_queue_serves_before_its_backlog_is_counted(site, stall_count, a
     await replace_home(site)
     let_count_end, requests = stall_count(), record_requests(site)
     async with talking(site) as talk:
-        assert isinstance(await push(site, talk, f"{add} k new")(), int)
+        assert await push(site, talk, f"{add} k new")() == BACKLOG - 9
     move = f"LMOVE k m {'LEFT' if take == 'LPOP' else 'RIGHT'} LEFT"
     replies = await redis.pipeline(
         f"{take} k", f"B{take} k 1", move, "EXISTS k", "MULTI", f"{take} k", f"{add} k x", "EXEC"
     )
-    assert replies[:4] + replies[-1][:1] == [b"10", [b"k", b"11"], b"12", 1, b"13"]
+    assert replies[:4] + replies[-1] == [b"10", [b"k", b"11"], b"12", 1, b"13", BACKLOG - 12]
     scanned = [x.limit for x in requests if type(x) is ScanRequest and x.collection == b"k"]
     assert sum(scanned) < BACKLOG
     let_count_end()
@@ -225,27 +226,30 @@ async def test_a_list_that_is_emptied_before_it_is_counted_loses_its_ttl(site, s
     assert await redis.pipeline("RPUSH k a", "TTL k") == [1, -1]
 
 
-async def test_the_estimated_length_omits_the_items_of_a_deleted_list(site, stall_count):
+async def test_the_length_during_a_count_omits_the_items_of_a_deleted_list(site, stall_count):
     redis = site.connect()
     await redis("RPUSH", "k", *range(BACKLOG))
     await replace_home(site)
     let_count_end = stall_count()
     async with talking(site) as talk:
-        assert await push(site, talk, "RPUSH k old")() > 1
+        assert await push(site, talk, "RPUSH k old")() == BACKLOG + 1
         await redis("DEL", "k")
         await asyncio.sleep(0.002)  # A delete covers its whole millisecond.
         assert await push(site, talk, "RPUSH k new")() == 1
     let_count_end()
 
 
-async def test_a_redis_push_waits_for_its_length_without_holding_up_the_pops(site, stall_count):
+async def test_a_push_without_summaries_waits_for_the_count_and_lets_pops_pass(
+    site, stall_count, monkeypatch
+):
+    monkeypatch.setattr(SummaryCache, "answer", lambda *_: None)
     redis = site.connect()
     await redis("RPUSH", "k", *range(BACKLOG))
     await replace_home(site)
     site.redis.host.limits = replace(site.redis.host.limits, timeout_ms=HOUR_MS)
     let_count_end, requests = stall_count(), record_requests(site)
     pushing = asyncio.ensure_future(site.connect()("RPUSH", "k", "new"))
-    await until(lambda: any(type(each) is Write and each.collection for each in requests))
+    await until(lambda: any(type(each) is ScanRequest and each.is_reverse for each in requests))
     assert (await redis("LPOP", "k"), pushing.done()) == (b"0", False)
     let_count_end()
     assert await pushing == BACKLOG
@@ -283,4 +287,5 @@ async def test_a_home_that_returns_to_a_long_list_finds_the_pushes_of_the_other_
         memory.pass_took_ms, memory.passed_ms = HOUR_MS, host.wall_ms()
         memory.recounted_ms = host.wall_ms() if is_alternating else 0
     assert await redis("LRANGE", "k", 0, -1) == [b"a", b"b", b"c"]
-    assert await redis("LLEN", "k") == (1 if is_alternating else 3)
+    assert await redis("RPUSH", "k", "d") == 4
+    assert await redis("LLEN", "k") == 4
