@@ -1,6 +1,6 @@
 """Turns every failure into one line on standard error and an exit status.
 
-The status is 1 for a failure and 2 for wrong usage; some commands also use 3 and 4. A
+The status is 1 for a failure and 2 for wrong usage; some commands also use 3 to 5. A
 traceback is printed only with KVNODE_DEBUG=1. To keep start-up fast, this module does not import
 the client or the storage: an exception whose module was never imported cannot have been raised.
 """
@@ -24,6 +24,8 @@ UNCERTAIN = 4
 """The status of a conditional write whose outcome is unknown, and of a revocation that some nodes
 may not have applied. A plain write whose outcome is unknown exits with 1.
 """
+MAY_LACK_WRITES = 5
+"""The status of a backup, an export or a save that was kept, but may lack acknowledged writes."""
 
 
 class CommandError(ErrorWithReason):

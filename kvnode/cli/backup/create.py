@@ -34,7 +34,7 @@ from kvnode.cli.backup.large_values import with_all_parts
 from kvnode.cli.backup.segments import SEGMENT_LEAST, Segment, Segmenter, is_key
 from kvnode.cli.backup.used_parts import ConflictReader
 from kvnode.cli.cluster import target
-from kvnode.cli.errors import FAILED, CommandError, UsageError, describe_error
+from kvnode.cli.errors import FAILED, MAY_LACK_WRITES, CommandError, UsageError, describe_error
 from kvnode.cli.progress import Progress, progress
 from kvnode.cli.repair.losses import warn_of_losses
 from kvnode.cli.repair.missed_writes import wait_for_replicas
@@ -70,8 +70,8 @@ def backup(arguments: Arguments) -> int:
             return verify(folder)
     with folder.written():
         catalog.free_space(folder)
-        asyncio.run(_back_up(arguments, folder))
-    return 0
+        snapshot = asyncio.run(_back_up(arguments, folder))
+    return MAY_LACK_WRITES if snapshot.may_lack_writes else 0
 
 
 def _check_usage(arguments: Arguments) -> None:
@@ -85,7 +85,7 @@ def _check_usage(arguments: Arguments) -> None:
         raise UsageError("--all-clusters needs --keep N")
 
 
-async def _back_up(arguments: Arguments, folder: BackupFolder) -> None:
+async def _back_up(arguments: Arguments, folder: BackupFolder) -> Snapshot:
     """Take a backup and apply --keep. If the disk is full, apply --keep first and try again."""
     async with kvclient.AsyncClient(
         target.reachable(arguments),
@@ -102,7 +102,7 @@ async def _back_up(arguments: Arguments, folder: BackupFolder) -> None:
         )
         while True:  # Each further attempt needs a snapshot to be removed.
             try:
-                name = await _take(arguments, folder, client)
+                snapshot = await _take(arguments, folder, client)
                 break
             except BaseException as error:
                 catalog.free_space(folder)
@@ -115,11 +115,14 @@ async def _back_up(arguments: Arguments, folder: BackupFolder) -> None:
                         "pass --keep with fewer backups than `--list` shows"
                     ) from error
     if keep:
-        prune(taken=name)
+        prune(taken=snapshot.name)
+    return snapshot
 
 
-async def _take(arguments: Arguments, folder: BackupFolder, client: kvclient.AsyncClient) -> str:
-    """Save a snapshot, report it, and return its name."""
+async def _take(
+    arguments: Arguments, folder: BackupFolder, client: kvclient.AsyncClient
+) -> Snapshot:
+    """Save a snapshot, report it, and return it."""
     began, written = time.monotonic(), ByteCounts()
     with progress("saved", noun="keys") as shown:
         writer = BackupWriter(folder, written, shown)
@@ -133,7 +136,7 @@ async def _take(arguments: Arguments, folder: BackupFolder, client: kvclient.Asy
     took, keys = terminal.seconds(time.monotonic() - began), terminal.count(snapshot.keys, "key")
     new, old = terminal.size(written.new_bytes), terminal.size(written.old_bytes)
     print(f"saved {keys} as {snapshot.name} in {took}: {new} written, {old} reused", flush=True)
-    return snapshot.name
+    return snapshot
 
 
 async def _read_cluster(

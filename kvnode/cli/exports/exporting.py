@@ -26,7 +26,7 @@ from kvnode.cli.cluster import target
 from kvnode.cli.cluster.generations import GenerationGuard
 from kvnode.cli.data.files import SHOWN_MAX
 from kvnode.cli.data.spool import Spool
-from kvnode.cli.errors import FAILED
+from kvnode.cli.errors import FAILED, MAY_LACK_WRITES
 from kvnode.cli.exports import csv_table, json_lines
 from kvnode.cli.exports.rows import Missing, Row
 from kvnode.cli.exports.seen_keys import SeenKeys
@@ -56,7 +56,9 @@ def export(arguments: Arguments) -> int:
         GenerationGuard(client) as guard,
         Spool[KeyAndType]() as listed,
     ):
-        asyncio.run(wait_for_replicas(client.topology, [arguments.keyspace], arguments.timeout))
+        is_complete = asyncio.run(
+            wait_for_replicas(client.topology, [arguments.keyspace], arguments.timeout)
+        )
         guard.add(arguments.keyspace)
         kind = arguments.format or (arguments.out or "").casefold().rpartition(".")[2]
         keyspace = client.keyspace(arguments.keyspace)
@@ -92,7 +94,9 @@ def export(arguments: Arguments) -> int:
     if (arguments.out or "").casefold().endswith(_COMPRESSED):
         advice = "to compress an export, pipe it into gzip or a similar program"
         print(f"kvnode: {arguments.out} is not compressed; {advice}", file=sys.stderr)
-    return FAILED if missing else 0
+    if missing:
+        return FAILED
+    return 0 if is_complete else MAY_LACK_WRITES
 
 
 def _all_rows(

@@ -26,7 +26,7 @@ from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.cluster.generations import GenerationGuard
 from kvnode.cli.data.files import FATAL, GIVE_UP_AFTER, Tally, report
-from kvnode.cli.errors import FAILED, CommandError, describe_error
+from kvnode.cli.errors import FAILED, MAY_LACK_WRITES, CommandError, describe_error
 from kvnode.cli.progress import Progress, progress
 from kvnode.cli.repair.missed_writes import wait_for_replicas
 from kvnode.storage.durable import PRIVATE_FOLDER, make_folder, writing
@@ -54,7 +54,7 @@ def save(arguments: Arguments) -> int:
     interrupts.set_outcome(lambda: _describe_progress(tally))
     try:
         with progress("saved", noun="files") as shown:
-            asyncio.run(_save_files(arguments, addresses, tally, shown))
+            is_complete = asyncio.run(_save_files(arguments, addresses, tally, shown))
     except BaseException as error:
         report(tally, (_FAILED,))
         # An interrupt prints the progress in its own message.
@@ -64,7 +64,9 @@ def save(arguments: Arguments) -> int:
     interrupts.set_outcome("the save had finished before the interrupt, so no work was cut short")
     report(tally, (_FAILED,))
     _print_summary(tally, began)
-    return FAILED if tally.count(_FAILED) else 0
+    if tally.count(_FAILED):
+        return FAILED
+    return 0 if is_complete else MAY_LACK_WRITES
 
 
 def _describe_progress(tally: Tally) -> str:
@@ -82,7 +84,8 @@ def _print_summary(tally: Tally, began: float) -> None:
 
 async def _save_files(
     arguments: Arguments, addresses: tuple[str, ...], tally: Tally, shown: Progress
-) -> None:
+) -> bool:
+    """Save the files, and return whether the scan had every acknowledged write."""
     async with kvclient.AsyncClient(
         addresses,
         timeout=arguments.timeout,
@@ -91,7 +94,9 @@ async def _save_files(
         **target.region_options(arguments),
     ) as client:
         target.check_cluster(client.topology.cluster_id, arguments)
-        await wait_for_replicas(client.topology, [arguments.keyspace], arguments.timeout)
+        is_complete = await wait_for_replicas(
+            client.topology, [arguments.keyspace], arguments.timeout
+        )
         keyspace = client.keyspace(arguments.keyspace)
         saving = Saver(keyspace.stored(), os.fsencode(arguments.folder), tally, shown)
         async with GenerationGuard(client) as guard:
@@ -100,6 +105,7 @@ async def _save_files(
         if saving.typed_keys:
             _note_skipped(terminal.count(saving.typed_keys, "typed key"))
         await _note_collections(keyspace, arguments.prefix)
+    return is_complete
 
 
 async def _note_collections(keyspace: kvclient.AsyncKeyspace, prefix: bytes) -> None:

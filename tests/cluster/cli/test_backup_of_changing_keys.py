@@ -128,7 +128,7 @@ def test_a_hash_that_is_replaced_during_every_read_is_reported(cluster, key):
 def test_a_backup_with_such_a_hash_warns_and_is_marked(cluster, key, tmp_path, monkeypatch, capsys):
     for module in (replaced_keys, whole_keys):
         monkeypatch.setattr(module, "is_replaced", lambda before, after: True)
-    assert main(["backup", str(tmp_path), "--seeds", cluster.seeds, "--timeout", "60"]) == 0
+    assert main(["backup", str(tmp_path), "--seeds", cluster.seeds, "--timeout", "60"]) == 5
     assert key.decode() in capsys.readouterr().err
     folder = BackupFolder(tmp_path)
     assert folder.load(*folder.names()).may_lack_writes

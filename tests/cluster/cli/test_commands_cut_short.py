@@ -61,7 +61,7 @@ def test_a_backup_warns_and_saves_the_new_keyspace(cluster, db, tmp_path):
         db.keyspace("carts").put("new", b"v")
         _, error = resume(process)
 
-    assert process.returncode == 0, error
+    assert process.returncode == 5, error
     assert "'carts' was flushed or recreated during the backup" in error
     folder = BackupFolder(tmp_path)
     assert [space.keys for space in folder.load(*folder.names()).keyspaces] == [1]

@@ -53,9 +53,9 @@ def test_copies_taken_as_two_replicas_return_have_every_acknowledged_write(clust
 def test_a_backup_is_marked_in_a_network_partition_and_complete_without_a_fallback_node(
     tmp_path, capsys, monkeypatch
 ):
-    def backup(*words, stall_s=120):
+    def backup(*words, stall_s=120, status=0):
         monkeypatch.setattr(target, "OUTAGE_S", stall_s)
-        assert main(["backup", str(tmp_path), "--seeds", nodes.seeds, *words]) == 0
+        assert main(["backup", str(tmp_path), "--seeds", nodes.seeds, *words]) == status
         return capsys.readouterr()
 
     def marks():
@@ -71,7 +71,7 @@ def test_a_backup_is_marked_in_a_network_partition_and_complete_without_a_fallba
         for number in range(KEYS):
             writer.put(f"k{number}", b"v")
 
-        assert "warning" in backup("--keep", "1", stall_s=5).err
+        assert "warning" in backup("--keep", "1", stall_s=5, status=5).err
         assert marks() == [False, True]
         assert "may lack writes" in backup("--verify").err
 

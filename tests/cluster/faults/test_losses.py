@@ -134,7 +134,7 @@ def test_a_damaged_log_on_every_node_costs_only_the_damaged_write():
         assert [*cluster.node("n1").folder.glob("store.old/*.log")]
 
         db.put("new", b"1")
-        db.hash("cart").update(figs=b"2")
+        db.hash("cart").update({"figs": b"2"})
         db.set("tags").add(b"new")
         db.list("jobs").append(b"new")
         db.sorted_set("scores")["ann"] = 1
@@ -198,7 +198,7 @@ def test_a_loss_is_reported_until_its_keys_are_restored(tmp_path):
         db.put_many(values, w=3)
         db.hash("cart").update(fields)
         assert cli(cluster, "backup", tmp_path / "before").returncode == 0
-        db.hash("cart").update(field3=b"newer")
+        db.hash("cart").update({"field3": b"newer"})
         del db.hash("cart")["field4"]
         db.wait_converged(30)
         stop(cluster, *ALL)
@@ -219,7 +219,8 @@ def test_a_loss_is_reported_until_its_keys_are_restored(tmp_path):
         assert has_old_store(cluster, "n1")
         for check in (cli(cluster, "status", "--check"), cli(cluster, "repair")):
             assert (check.returncode, "disk damage" in check.stderr) == (1, True), check.stderr
-        assert "disk damage" in cli(cluster, "backup", tmp_path / "during").stderr
+        during = cli(cluster, "backup", tmp_path / "during")
+        assert (during.returncode, "disk damage" in during.stderr) == (5, True), during.stderr
         listing = [*KVNODE, "backup", tmp_path / "during", "--list", "--json"]
         assert b'"may_lack_writes": true' in subprocess.check_output(listing)
         assert cli(cluster, "restore", tmp_path / "during", "--missing").returncode == 1

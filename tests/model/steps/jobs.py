@@ -23,6 +23,8 @@ from tests.model.steps.base import Step, step
 from tests.model.world import World
 from tests.support.processes.nodes import without_progress
 
+_COMPLETED = (0, 5)
+"""A copy that warns of missing writes is checked as strictly as any other."""
 _ATTEMPTS = 3
 _REPORTED_INTERRUPT = 130
 _INTERRUPTED = (_REPORTED_INTERRUPT, -signal.SIGINT, -signal.SIGKILL)
@@ -103,13 +105,13 @@ class FinishCommand(Step):
                 _wait_for_a_key(world, world.layout.claim.written)
             world.job.process.interrupt(signal.Signals[self.interrupt], self.after_s)
             ended = _finish(world, was_interrupted=True)
-            if ended.status == 0 or not (self.runs_again or command.must_complete):
+            if ended.status in _COMPLETED or not (self.runs_again or command.must_complete):
                 return
             command.run(world)
         for attempt in range(1, _ATTEMPTS + 1):
             words = " ".join(world.job.process.words)
             ended = _finish(world, was_interrupted=False)
-            if ended.status == 0 or command.expects(world, ended):
+            if ended.status in _COMPLETED or command.expects(world, ended):
                 return
             if ended.status != 1 or attempt == _ATTEMPTS:
                 raise Failure("command fails", f"{words} exited {ended.status}:\n{ended.output}")
@@ -144,7 +146,7 @@ def _finish(world: World, *, was_interrupted: bool) -> Exit:
     world.check_for_hints()
     # The command's client may have sent any write twice; its metrics are not visible here.
     during = Interval(job.began, time.time())
-    attempt = Attempt(during, is_acknowledged=ended.status == 0, was_retried=True)
+    attempt = Attempt(during, is_acknowledged=ended.status in _COMPLETED, was_retried=True)
     job.step.check(world, attempt)
     if attempt.is_acknowledged:
         job.step.check_output(world, ended.output, attempt)
