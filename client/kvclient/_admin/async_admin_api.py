@@ -81,8 +81,8 @@ class AsyncAdminApi:
             home: The region in which conditional calls are proposed. Defaults to the first region.
             exist_ok: Succeed if the keyspace exists, also if another client is creating it at the
                 same time. That needs neither the `admin` right nor a majority of the nodes. The
-                keyspace keeps its settings, which an operator may have altered on purpose; if they
-                differ from those given here, the logger `kvclient` gets a warning.
+                keyspace must have every setting that this call names, so leave out those that an
+                operator may alter.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
                 timeout.
 
@@ -91,8 +91,8 @@ class AsyncAdminApi:
             existed, the epoch is the current one.
 
         Raises:
-            InvalidRequest: The name or a setting is invalid, or the keyspace already exists and
-                `exist_ok` is false.
+            InvalidRequest: The name or a setting is invalid, or the keyspace already exists, and
+                `exist_ok` is false or a named setting differs (the reason is `keyspace_exists`).
             PermissionDenied: The user lacks the `admin` right.
             Unavailable: A majority of the nodes could not be reached. Nothing was changed.
             Uncertain: The change may or may not have been made.

@@ -3,30 +3,29 @@
 Invariants:
 - A keyspace counts as existing only if a node has reported it during the call.
 - The call waits until the nodes have the keyspace, even if another client has created it.
-- An existing keyspace is never changed.
+- An existing keyspace is never changed, and is accepted only with the settings that the call names.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
 
 from kvclient._admin.confirmations import ChangeResult, confirm, make_and_confirm
-from kvclient._routing.router import KeyspaceSettings
+from kvclient._routing.router import Topology
 from kvclient._transport.topology_change import LAST_S, MadeChange
-from kvclient.errors import InvalidRequest, Unavailable
+from kvclient.errors import InvalidRequest, Unavailable, with_reason
 from kvproto import kv_pb2 as pb
 from kvproto.formats.reasons import Reason
+from kvproto.policy.notification_flags import normalized_flags
 
 if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection
 
 _REFRESH_SHARE = 0.25
 """The share of the remaining time for which an unresponsive node can delay the first check."""
-
-log = logging.getLogger("kvclient")
 
 
 async def create_unless_exists(
@@ -42,13 +41,12 @@ async def create_unless_exists(
         is_fresh = await cluster.refresh(_REFRESH_SHARE * (deadline - loop.time()))
         known, left_s = cluster.topology, deadline - loop.time()
         if is_fresh and name in known.keyspaces:
-            if differences := "; ".join(_differences(known.keyspaces[name], given)):
-                log.warning(
-                    "keyspace_differs: keyspace %s exists and keeps its settings: %s",
-                    name,
-                    differences,
-                    extra={"keyspace": name},
+            if differences := "; ".join(_differences(known, name, given)):
+                text = (
+                    f"keyspace {name} already exists with other settings: {differences}; change "
+                    "them with alter_keyspace(), or leave them out of this call"
                 )
+                raise with_reason(InvalidRequest(text), Reason.KEYSPACE_EXISTS)
             made = MadeChange(known.epoch, has_ended_login=False)
             return await confirm(cluster, made, known.members, deadline)
         try:
@@ -61,7 +59,8 @@ async def create_unless_exists(
         await asyncio.sleep(LAST_S / 4)
 
 
-def _differences(actual: KeyspaceSettings, given: Sequence[pb.Change]) -> Iterator[str]:
+def _differences(known: Topology, name: str, given: Sequence[pb.Change]) -> Iterator[str]:
+    actual = known.keyspaces[name]
     for change in given:
         ((_, settings),) = change.ListFields()
         wanted = {field.name: value for field, value in settings.ListFields()}
@@ -69,6 +68,15 @@ def _differences(actual: KeyspaceSettings, given: Sequence[pb.Change]) -> Iterat
             wanted["isolate_commands"] = settings.isolate_commands
         for setting, value in wanted.items():
             now = getattr(actual, "is_sloppy" if setting == "sloppy" else setting)
-            is_flags = setting == "notify_keyspace_events"
-            if set(now) != set(value) if is_flags else now != value:
+            if _meaning(known, setting, now) != _meaning(known, setting, value):
                 yield f"{setting} is {now!r}, not {value!r}"
+
+
+def _meaning(known: Topology, setting: str, value: Any) -> object:
+    """Return a value in a form that is the same for all its spellings."""
+    if setting == "notify_keyspace_events":
+        with suppress(ValueError):
+            return normalized_flags(value)
+    if setting == "home":
+        return value or known.region_names[0]
+    return value

@@ -51,6 +51,7 @@ from kvclient.errors import (
 )
 from kvclient.results import Latest
 from kvproto.formats.conditional import Action, Condition, ConditionalRequest, Verdict
+from kvproto.formats.reasons import Reason
 from kvproto.policy.backoff import backoff
 from kvproto.process.real_time import monotonic
 
@@ -357,6 +358,10 @@ class CacheStore(ForkAware):
                 self.keyspace, sloppy=False, consistency=self._consistency, resolve=self._resolve,
                 exist_ok=True, timeout=timeout_s,
             )  # fmt: skip
+        except InvalidRequest as error:
+            # An administrator has just created it. The cache uses a keyspace with any settings.
+            if error.reason is not Reason.KEYSPACE_EXISTS:
+                raise
         except PermissionDenied as error:
             command = f"kvnode keyspace create {self.keyspace}"
             if self._consistency:

@@ -15,7 +15,6 @@ from kvnode.core.constants import CHANGES_KNOWN, DROPPED_MAX, KEYSPACE_NAME_BYTE
 from kvnode.core.ring.errors import InvalidChange as InvalidChange
 from kvnode.core.ring.errors import UnknownName as UnknownName
 from kvnode.core.ring.keyspaces.list_length import with_keyspaces, with_vacancies_last
-from kvnode.core.ring.keyspaces.notification_flags import EXPIRIES_FEED_S, announces_expiries
 from kvnode.core.ring.keyspaces.region_settings import (
     SettingFault,
     fixed_numbers,
@@ -61,6 +60,7 @@ from kvnode.core.ring.user_changes import CreateUser as CreateUser
 from kvnode.core.ring.user_changes import RemoveUser as RemoveUser
 from kvnode.core.ring.user_changes import UserChange, with_user
 from kvproto.formats.reasons import Reason
+from kvproto.policy.notification_flags import EXPIRIES_FEED_S, announces_expiries
 from kvproto.text.formatting import listed
 
 DEFAULT_KEYSPACE = "default"

@@ -7,12 +7,12 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from kvnode.core.keys import StorageKey, decode_key, is_plain, keyspace_of
-from kvnode.core.ring.keyspaces.notification_flags import enabled_classes
 from kvnode.core.ring.rights import Role, User
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import Keyspace
 from kvnode.redis.cluster.keyspaces import DATABASES
 from kvnode.runtime.peers.publications import Publication
+from kvproto.policy.notification_flags import enabled_classes
 
 CHANNEL_PREFIX: Final = b"__key"
 _CHANNEL: Final = re.compile(rb"__key(space|event)@(.+?)__:(.*)", re.DOTALL)

@@ -20,7 +20,6 @@ from kvnode.core.messages.events import ErrorCode, Failure
 from kvnode.core.messages.feed import ChangesResult
 from kvnode.core.node import Node
 from kvnode.core.requests.feed.expiries import ExpiryTally
-from kvnode.core.ring.keyspaces.notification_flags import announces_expiries
 from kvnode.core.ring.scopes import node_scope
 from kvnode.redis.cluster.event_channels import messages_of
 from kvnode.redis.cluster.relay import Relay
@@ -29,6 +28,7 @@ from kvnode.runtime.clients.feeds import FeedService
 from kvnode.runtime.clients.requests import FeedRequest
 from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.peers.publications import Publication
+from kvproto.policy.notification_flags import announces_expiries
 
 log = logging.getLogger(__name__)
 

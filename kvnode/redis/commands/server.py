@@ -14,7 +14,6 @@ from time import monotonic
 
 import kvnode
 from kvnode.core.messages.events import ErrorCode
-from kvnode.core.ring.keyspaces.notification_flags import FLAGS, normalized_flags
 from kvnode.core.ring.rights import Role
 from kvnode.core.ring.types import Durability, Evict
 from kvnode.redis.cluster.broker import Kind
@@ -35,6 +34,7 @@ from kvnode.runtime.admin.keyspace_usage import keyspace_usage
 from kvnode.runtime.load import memory_bytes
 from kvnode.runtime.sockets import KEEPALIVE_IDLE_S
 from kvproto import kv_pb2
+from kvproto.policy.notification_flags import FLAGS, normalized_flags
 from kvproto.text.formatting import printable
 
 _PATTERNS_BYTES_MAX = 4_096

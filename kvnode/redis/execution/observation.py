@@ -17,7 +17,6 @@ from types import GeneratorType
 from typing import Any
 
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
-from kvnode.core.ring.keyspaces.notification_flags import enabled_classes
 from kvnode.redis.cluster.event_channels import CLASS_OF, messages_of
 from kvnode.redis.execution.rights import named_keyspace
 from kvnode.redis.execution.table import COMMANDS, Command
@@ -28,6 +27,7 @@ from kvnode.redis.values.access import is_usable
 from kvnode.redis.values.buffer import after_commit
 from kvnode.redis.values.headers import find_keys
 from kvnode.runtime.peers.publications import Publication
+from kvproto.policy.notification_flags import enabled_classes
 
 Rule = Callable[["Observation"], Steps[None]]
 """Calls `Observation.run` once, and then emits the command's events."""

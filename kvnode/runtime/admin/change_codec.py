@@ -22,7 +22,6 @@ from kvnode.core.ring.changes import (
     RemoveUser,
 )
 from kvnode.core.ring.errors import InvalidChange
-from kvnode.core.ring.keyspaces.notification_flags import normalized_flags
 from kvnode.core.ring.membership import (
     AddNode,
     Recover,
@@ -39,6 +38,7 @@ from kvnode.runtime.settings.keys import REGION_NAME, REPLICAS_MAX, TTL_S_MAX
 from kvnode.runtime.topology_codec import decode_rights
 from kvproto import kv_pb2
 from kvproto.formats.reasons import Reason
+from kvproto.policy.notification_flags import normalized_flags
 from kvproto.text.sizes import parse_size
 
 _ORDERS = {

@@ -23,11 +23,6 @@ from typing import Any, Final, NamedTuple
 
 from kvnode.core.constants import NODES_MAX, RECORD_BYTES_MAX
 from kvnode.core.ring.features import CURRENT_LEVEL
-from kvnode.core.ring.keyspaces.notification_flags import (
-    EXPIRIES_FEED_S,
-    announces_expiries,
-    normalized_flags,
-)
 from kvnode.core.ring.keyspaces.region_settings import fixed_numbers, keyspace_fault, numbers_fault
 from kvnode.core.ring.racks import NO_RACK, with_default_racks
 from kvnode.core.ring.topology import (
@@ -56,6 +51,11 @@ from kvnode.runtime.settings.keys import (
 )
 from kvnode.runtime.settings.regions import read_regions
 from kvnode.runtime.settings.toml import HTTP_PORT_OFFSET, ConfigError, Setting, Source
+from kvproto.policy.notification_flags import (
+    EXPIRIES_FEED_S,
+    announces_expiries,
+    normalized_flags,
+)
 from kvproto.text.address import read_address
 from kvproto.text.sizes import parse_size
 

@@ -10,12 +10,12 @@ import dataclasses
 from typing import Any, Final, NamedTuple
 
 from kvnode.core.constants import KEYSPACE_NAME_BYTES_MAX
-from kvnode.core.ring.keyspaces.notification_flags import EXPIRIES_FEED_S, FLAGS
 from kvnode.core.ring.racks import NO_RACK
 from kvnode.core.ring.topology import DEFAULT_REGION, Consistency, Durability, Evict, Resolve
 from kvnode.core.settings import Limits
 from kvnode.runtime.settings import toml
 from kvnode.runtime.settings.toml import Setting
+from kvproto.policy.notification_flags import EXPIRIES_FEED_S, FLAGS
 from kvproto.text.sizes import is_size
 
 PARTITIONS_MAX: Final = 65_536

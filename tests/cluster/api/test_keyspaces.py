@@ -62,14 +62,13 @@ def test_workers_on_different_nodes_can_all_create_the_same_keyspace(trio: Nodes
         db.drop_keyspace("raced")
 
 
-def test_exist_ok_keeps_other_settings_and_notices_a_drop(trio: Nodes, caplog) -> None:
+def test_exist_ok_refuses_other_settings_and_notices_a_drop(trio: Nodes) -> None:
     settings = {"ttl": 60, "sloppy": False, "isolate_commands": False, "max_bytes": "5MB"}
     with trio.client(timeout=60) as db, trio.client(timeout=60) as other:
         other.create_keyspace("kept", **settings)
         db.create_keyspace("kept", **settings, exist_ok=True)
-        assert "keyspace_differs" not in caplog.text
-        db.create_keyspace("kept", ttl=5, isolate_commands=True, exist_ok=True)
-        assert "ttl_ms is 60000, not 5000; isolate_commands is False" in caplog.text
+        with pytest.raises(kvclient.InvalidRequest, match="60000, not 5000; isolate_commands"):
+            db.create_keyspace("kept", ttl=5, isolate_commands=True, exist_ok=True)
         other.drop_keyspace("kept")
         with pytest.raises(kvclient.InvalidRequest):
             db.create_keyspace("kept", n=9, exist_ok=True)

@@ -42,6 +42,32 @@ def refuse(cluster: FakeCluster, code: grpc.StatusCode, details: str) -> None:
         node.on_change = lambda _: (code, details)
 
 
+@pytest.mark.parametrize(
+    "named",
+    [
+        {},
+        {"n": 3, "ttl": 60, "max_bytes": 0, "evict": "none", "consistency": "global"},
+        {"notify_keyspace_events": "EKAg", "home": "default"},
+    ],
+)
+def test_exist_ok_accepts_the_named_settings_in_any_spelling(db, cluster, named):
+    db.create_keyspace("carts", ttl=60)
+    cluster.keyspaces["carts"].notify_keyspace_events = "AKE"
+    db.create_keyspace("other")  # The client fetches only a newer topology.
+    assert not db.create_keyspace("carts", **named, exist_ok=True).changes
+
+
+@pytest.mark.parametrize(
+    "named", [{"ttl": 5}, {"ttl": 0}, {"isolate_commands": False}, {"feed": 60}, {"evict": "lru"}]
+)
+def test_exist_ok_raises_if_a_named_setting_differs(db, named):
+    db.create_keyspace("carts", ttl=60)
+    with pytest.raises(kvclient.InvalidRequest) as raised:
+        db.create_keyspace("carts", **named, exist_ok=True)
+    assert raised.value.reason == "keyspace_exists"
+    assert db.topology.keyspaces["carts"].ttl_ms == 60_000
+
+
 def test_create_alter_and_drop_keyspace_update_the_clients_topology_at_once(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
