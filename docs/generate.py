@@ -337,6 +337,8 @@ def signature(name: str, function: Callable[..., object]) -> str:
         default = f" = {each.default!r}" if is_plain or each.default == () else " = ..."
         default = "" if each.default is each.empty else default
         words.append(f"{stars}{each.name}: {each.annotation}{default}")
+        if each.kind is each.POSITIONAL_ONLY:
+            words = [*(word for word in words if word != "/"), "/"]
     result = "" if function.__name__ == "__init__" else f" -> {found.return_annotation}"
     prefix = "async " if inspect.iscoroutinefunction(function) else ""
     line = f"{prefix}{name}({', '.join(words)}){result}"

@@ -19,7 +19,7 @@ from pathlib import Path
 from kvnode.cli.errors import nearest
 from kvproto.formats.expiry import is_unix_time
 from kvproto.text.address import read_address
-from kvproto.text.habits import wildcard_position
+from kvproto.text.habits import looks_like_pattern
 from kvproto.text.paths import user_path
 from kvproto.text.url import ClusterURL, read_url
 
@@ -80,14 +80,14 @@ def file_name(text: str) -> str:
     return str(user_path(text)) if text.startswith("~") else text
 
 
-def prefix(text: str) -> bytes:
-    r"""Parse a prefix that selects keys. It is no pattern, and `\*` stands for a literal `*`."""
-    if wildcard_position(text.replace("\\*", "_")) is not None:
+def unnamed_prefix(text: str) -> bytes:
+    """Parse a prefix that is given without `--prefix`, where users of Redis write a pattern."""
+    if looks_like_pattern(text):
         raise argparse.ArgumentTypeError(
             f"{text!r} looks like a pattern, but a prefix is literal: end it before the *, or "
-            "write \\* in quotes if the * is a part of the keys"
+            "pass it as --prefix if the * is a part of the keys"
         )
-    return key(text.replace("\\*", "*"))
+    return key(text)
 
 
 def address(text: str) -> str:

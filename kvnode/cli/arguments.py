@@ -13,7 +13,7 @@ import re
 import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -107,6 +107,7 @@ def parse(name: str, command: Command, words: Sequence[str]) -> Arguments:
     """
     parser = build_parser(name, command)
     _refuse_unknown_flags(parser, words)
+    _drop_named_positionals(parser, words)
     arguments, extra = parser.parse_known_args(_with_hidden_dashes(words))
     extra = [_revealed(word) for word in extra]
     if CHANGE_WORDS in arguments:
@@ -118,6 +119,14 @@ def parse(name: str, command: Command, words: Sequence[str]) -> Arguments:
     if "url" in arguments:
         arguments.seeds = arguments.url and arguments.url.seeds
     return arguments
+
+
+def _drop_named_positionals(parser: Parser, words: Sequence[str]) -> None:
+    """Remove each positional argument for which the words have an option of the same name."""
+    flags_given = {word.partition("=")[0] for word in takewhile("--".__ne__, words)}
+    actions = parser._actions  # noqa: SLF001 (argparse offers no other way to list them)
+    named = {each.dest for each in actions if flags_given.intersection(each.option_strings)}
+    actions[:] = [each for each in actions if each.option_strings or each.dest not in named]
 
 
 def _with_hidden_dashes(words: Sequence[str]) -> list[str]:

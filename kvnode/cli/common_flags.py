@@ -4,7 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvnode.cli.argument_types import Parser, cluster_url, integer, key, path, seconds
+from kvnode.cli.argument_types import (
+    Parser,
+    cluster_url,
+    integer,
+    key,
+    path,
+    seconds,
+    unnamed_prefix,
+)
 
 DEFAULT_DATA = Path(".kvnode")
 NODES_MAX = 200
@@ -107,4 +115,16 @@ def jobs(parser: Parser) -> None:
     parser.add_argument(
         "--jobs", type=integer("a whole number", 1, 1024), default=64, metavar="N",
         help="how many requests are in flight at once (default: %(default)s)",
+    )  # fmt: skip
+
+
+def prefix(parser: Parser, text: str, *, is_required: bool = False) -> None:
+    """Add PREFIX, and its named form for a prefix that may contain anything."""
+    parser.add_argument(
+        "prefix", type=unnamed_prefix, nargs=None if is_required else "?", default=b"",
+        metavar="PREFIX", help=text,
+    )  # fmt: skip
+    parser.add_argument(
+        "--prefix", type=key, default=b"", metavar="P",
+        help="in place of PREFIX; it is accepted even if it looks like a pattern",
     )  # fmt: skip

@@ -30,7 +30,7 @@ class Right:
             read and write there.
         keyspace: The keyspace to which it applies. None means all, including future ones.
         prefix: It applies only to keys and collection names that begin with this. It is not a
-            pattern, so pass bytes if it contains a `*`.
+            pattern, so a `*` stands for itself.
     """
 
     role: Role

@@ -13,7 +13,9 @@ Invariants:
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any, Never, cast
 
 from kvclient._api.async_cache_miss import AsyncCacheMiss
@@ -29,10 +31,11 @@ from kvclient._base.ttl import TTL
 from kvclient._calls import conditions, validation
 from kvclient._calls.async_connection import AsyncConnection
 from kvclient._calls.computations import computing
+from kvclient._calls.default_ttl import has_default_ttl, require_default_ttl
 from kvclient._calls.formats import BYTES, Format, T
 from kvclient._calls.keyspace_view import KeyspaceView
 from kvclient._calls.validation import Key, Value
-from kvclient.errors import InvalidRequest
+from kvclient.errors import InvalidRequest, Unavailable
 from kvproto.policy.backoff import backoff
 from kvproto.process.real_time import monotonic
 
@@ -71,15 +74,15 @@ class AsyncCaching(KeyspaceView[AsyncConnection]):
                 lease is renewed while `compute` runs.
             wait: Seconds or a timedelta to wait for other callers, before this one computes too.
             timeout: Seconds for each request, and for all those that fail together. Defaults to
-                the client's timeout.
+                the client's timeout. Unlike in Django, it is not the TTL.
 
         Returns:
             The stored or computed value.
 
         Raises:
             TypeError: `compute` returned something other than bytes, or needs the asyncio client.
-            InvalidRequest: An argument is invalid, such as a `timeout` of 300 s or more without a
-                `ttl`.
+            InvalidRequest: An argument is invalid, such as a `timeout` without a `ttl`. That is
+                accepted only below 300 s, in a keyspace with a default TTL.
             PermissionDenied: The user may not read the key.
             WrongType: The key is a hash, a list or another data type.
             MultipleValues: The key has siblings, in a keyspace with `resolve = "siblings"`.
@@ -125,8 +128,10 @@ class AsyncCaching(KeyspaceView[AsyncConnection]):
             self._connection, self._name, name, self._session, timeout_s, value_format
         )
         try:
-            # The key is read again under the lock, because the last holder may just have stored it.
-            while (found := await miss.read()) is None and miss.may_store and not miss.has_lock:
+            found = await miss.read()
+            if timeout is not None and ttl is None:
+                await self._require_default_ttl(timeout)
+            while found is None and miss.may_store and not miss.has_lock:
                 if miss.waiting.is_futile:
                     break
                 if await miss.must_wait(lease_s):
@@ -137,6 +142,8 @@ class AsyncCaching(KeyspaceView[AsyncConnection]):
                     polls += 1
                 elif not miss.has_lock:
                     break
+                # Also under the lock, because the last holder may just have stored the value.
+                found = await miss.read()
             if found is not None:
                 return found[0]
             await miss.watch(group or self._collection)
@@ -145,3 +152,13 @@ class AsyncCaching(KeyspaceView[AsyncConnection]):
             return await miss.store(result, ttl_ms)
         finally:
             await miss.close()
+
+    async def _require_default_ttl(self, timeout: float) -> None:
+        """Refuse a `timeout` that is meant as the TTL, once a read has tried to connect."""
+        cluster = self._connection.cluster
+        if cluster is None or has_default_ttl(self._name, cluster):
+            return
+        problem = "timeout= limits the requests of get_or_set but sets no expiry"
+        with suppress(Unavailable):  # An outage must not fail the call.
+            check = partial(require_default_ttl, self._name, problem)
+            await self._connection.call(check, timeout, name="get_or_set")

@@ -66,7 +66,8 @@ class AsyncExpiry(KeyspaceView[AsyncConnection]):
         connection = self._connection
         if ttl is None and not has_default_ttl(self._name, connection.cluster):
             ends_at = monotonic() + validation.timeout_seconds(timeout, connection.timeout_s)
-            await connection.call(partial(require_default_ttl, self._name), timeout, name="touch")
+            check = partial(require_default_ttl, self._name, "touch has no TTL to set")
+            await connection.call(check, timeout, name="touch")
             timeout = max(LEAST_S, ends_at - monotonic())
         return await connection.finish_steps(self._touched(operation), timeout, self._session)
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Generic
 
+from kvclient._base.advice import refuse_unnamed_pattern
 from kvclient._calls.async_one_pass import async_one_pass
 from kvclient._calls.feed_pages import changes_request
 from kvclient._calls.feed_results import ChangePage, KeyT
@@ -67,6 +68,7 @@ class AsyncFeed(Generic[KeyT, T]):
         )  # fmt: skip
         return await self._read_changes(request, timeout)
 
+    @refuse_unnamed_pattern
     @async_one_pass
     async def watch(
         self,

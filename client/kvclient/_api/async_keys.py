@@ -15,7 +15,12 @@ from kvclient._api.async_expiry import AsyncExpiry
 from kvclient._api.async_modification import AsyncModifying
 from kvclient._api.async_update_queue import AsyncUpdateTurn
 from kvclient._api.mixins import AsyncItemAccess
-from kvclient._base.advice import explain_missing, hide_catch_alls, wrong_call
+from kvclient._base.advice import (
+    explain_missing,
+    hide_catch_alls,
+    refuse_unnamed_pattern,
+    wrong_call,
+)
 from kvclient._base.key_names import describe
 from kvclient._base.sources import AsyncSource, async_chunks
 from kvclient._base.ttl import TTL
@@ -279,8 +284,6 @@ class AsyncKeys(AsyncCaching, AsyncModifying, AsyncCounters, AsyncExpiry, AsyncI
             not say whether the key existed, so testing its truth raises TypeError.
 
         Raises:
-            InvalidRequest: The key is a str that looks like a pattern: `*`, or one that ends in
-                `:*` or `/*`. Pass such a key as bytes, or as a listing has returned it.
             WrongType: No such key exists, but a collection of that name has entries. They stay: use
                 `collection(name).clear()`.
             Uncertain: The delete may have been applied. The error's `resolve` completes it.
@@ -483,6 +486,7 @@ class AsyncKeys(AsyncCaching, AsyncModifying, AsyncCounters, AsyncExpiry, AsyncI
                 results.take(part)
         return results.all()
 
+    @refuse_unnamed_pattern
     def rows(
         self,
         prefix: Key = b"",

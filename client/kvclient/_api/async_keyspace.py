@@ -16,7 +16,7 @@ from kvclient._api.mixins import AsyncRawAccess
 from kvclient._api.tables.async_store import AsyncScannedKeys
 from kvclient._api.tables.async_table import AsyncTable
 from kvclient._api.tables.definitions import Field, Index
-from kvclient._base.advice import hide_catch_alls, wrong_call
+from kvclient._base.advice import hide_catch_alls, refuse_unnamed_pattern, wrong_call
 from kvclient._calls import validation
 from kvclient._calls.async_feed_reader import read_page
 from kvclient._calls.async_scan_iterators import AsyncListing
@@ -164,6 +164,7 @@ class AsyncKeyspace(
         """
         return AsyncTypedKeyspace(self, codec_format(dumps, loads))
 
+    @refuse_unnamed_pattern
     @hide_catch_alls
     def keys(  # noqa: D417 -- the catch-all parameter is hidden
         self,
@@ -198,6 +199,7 @@ class AsyncKeyspace(
         )
         return self._keys_of(request, None, cursor, timeout)
 
+    @refuse_unnamed_pattern
     def key_types(
         self,
         prefix: Key = b"",
@@ -234,6 +236,7 @@ class AsyncKeyspace(
         position = ScanPosition(request, limit=None, cursor=cursor)
         return self._listing(position, timeout, with_type)
 
+    @refuse_unnamed_pattern
     def collections(
         self,
         prefix: Key = b"",
@@ -264,6 +267,7 @@ class AsyncKeyspace(
         )
         return self._keys_of(request, None, cursor, timeout)
 
+    @refuse_unnamed_pattern
     def collection_rows(
         self,
         prefix: Key = b"",
@@ -309,6 +313,7 @@ class AsyncKeyspace(
         position = EntryPosition(request, limit=None, cursor=cursor)
         return self._listing(position, timeout, row)
 
+    @refuse_unnamed_pattern
     def items(
         self,
         prefix: Key = b"",
@@ -342,6 +347,7 @@ class AsyncKeyspace(
         )
         return self._items_of(request, None, cursor, timeout)
 
+    @refuse_unnamed_pattern
     async def count(
         self,
         prefix: Key = b"",
@@ -414,6 +420,7 @@ class AsyncTypedKeyspace(AsyncTypedKeys[T], AsyncHandles[str, T], AsyncFeed[str,
         """
         return AsyncTypedCollection(self.raw.collection(key), self._format)
 
+    @refuse_unnamed_pattern
     @hide_catch_alls
     def keys(  # noqa: D417 -- the catch-all parameter is hidden
         self,
@@ -444,10 +451,11 @@ class AsyncTypedKeyspace(AsyncTypedKeys[T], AsyncHandles[str, T], AsyncFeed[str,
         if unknown:
             raise wrong_call("keys", unknown)
         listing = self.raw.keys(
-            prefix, cursor=cursor, r=r, consistency=consistency, timeout=timeout
+            prefix=prefix, cursor=cursor, r=r, consistency=consistency, timeout=timeout
         )
         return listing.decoded(decode_key, self._format.decode_siblings)
 
+    @refuse_unnamed_pattern
     def items(
         self,
         prefix: Key = b"",
@@ -477,10 +485,11 @@ class AsyncTypedKeyspace(AsyncTypedKeys[T], AsyncHandles[str, T], AsyncFeed[str,
             KVError: During iteration, if a page could not be read.
         """
         listing = self.raw.items(
-            prefix, cursor=cursor, r=r, consistency=consistency, timeout=timeout
+            prefix=prefix, cursor=cursor, r=r, consistency=consistency, timeout=timeout
         )
         return listing.decoded(self._format.decode_item, self._format.decode_siblings)
 
+    @refuse_unnamed_pattern
     def collections(
         self,
         prefix: Key = b"",
@@ -507,7 +516,7 @@ class AsyncTypedKeyspace(AsyncTypedKeys[T], AsyncHandles[str, T], AsyncFeed[str,
             KVError: During iteration, if a page could not be read.
         """
         listing = self.raw.collections(
-            prefix, cursor=cursor, r=r, consistency=consistency, timeout=timeout
+            prefix=prefix, cursor=cursor, r=r, consistency=consistency, timeout=timeout
         )
         return listing.decoded(decode_key, self._format.decode_siblings)
 

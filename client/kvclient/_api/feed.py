@@ -7,6 +7,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Generic
 
+from kvclient._base.advice import refuse_unnamed_pattern
 from kvclient._calls.feed_pages import changes_request
 from kvclient._calls.feed_results import ChangePage, KeyT
 from kvclient._calls.formats import T
@@ -68,6 +69,7 @@ class Feed(Generic[KeyT, T]):
         )  # fmt: skip
         return self._read_changes(request, timeout)
 
+    @refuse_unnamed_pattern
     @one_pass
     def watch(
         self,

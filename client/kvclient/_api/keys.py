@@ -16,7 +16,12 @@ from kvclient._api.expiry import Expiry
 from kvclient._api.mixins import ItemAccess
 from kvclient._api.modification import Modifying
 from kvclient._api.update_queue import UpdateTurn
-from kvclient._base.advice import explain_missing, hide_catch_alls, wrong_call
+from kvclient._base.advice import (
+    explain_missing,
+    hide_catch_alls,
+    refuse_unnamed_pattern,
+    wrong_call,
+)
 from kvclient._base.key_names import describe
 from kvclient._base.sources import Source, chunks
 from kvclient._base.ttl import TTL
@@ -280,8 +285,6 @@ class Keys(Caching, Modifying, Counters, Expiry, ItemAccess):
             not say whether the key existed, so testing its truth raises TypeError.
 
         Raises:
-            InvalidRequest: The key is a str that looks like a pattern: `*`, or one that ends in
-                `:*` or `/*`. Pass such a key as bytes, or as a listing has returned it.
             WrongType: No such key exists, but a collection of that name has entries. They stay: use
                 `collection(name).clear()`.
             Uncertain: The delete may have been applied. The error's `resolve` completes it.
@@ -484,6 +487,7 @@ class Keys(Caching, Modifying, Counters, Expiry, ItemAccess):
                 results.take(part)
         return results.all()
 
+    @refuse_unnamed_pattern
     def rows(
         self,
         prefix: Key = b"",

@@ -17,7 +17,7 @@ from kvclient._api.tables.definitions import Field, Index
 from kvclient._api.tables.store import ScannedKeys
 from kvclient._api.tables.table import Table
 from kvclient._api.typed import TypedKeys
-from kvclient._base.advice import hide_catch_alls, wrong_call
+from kvclient._base.advice import hide_catch_alls, refuse_unnamed_pattern, wrong_call
 from kvclient._calls import validation
 from kvclient._calls.entry_position import EntryPosition
 from kvclient._calls.feed_reader import read_page
@@ -165,6 +165,7 @@ class Keyspace(
         """
         return TypedKeyspace(self, codec_format(dumps, loads))
 
+    @refuse_unnamed_pattern
     @hide_catch_alls
     def keys(  # noqa: D417 -- the catch-all parameter is hidden
         self,
@@ -199,6 +200,7 @@ class Keyspace(
         )
         return self._keys_of(request, None, cursor, timeout)
 
+    @refuse_unnamed_pattern
     def key_types(
         self,
         prefix: Key = b"",
@@ -235,6 +237,7 @@ class Keyspace(
         position = ScanPosition(request, limit=None, cursor=cursor)
         return self._listing(position, timeout, with_type)
 
+    @refuse_unnamed_pattern
     def collections(
         self,
         prefix: Key = b"",
@@ -265,6 +268,7 @@ class Keyspace(
         )
         return self._keys_of(request, None, cursor, timeout)
 
+    @refuse_unnamed_pattern
     def collection_rows(
         self,
         prefix: Key = b"",
@@ -310,6 +314,7 @@ class Keyspace(
         position = EntryPosition(request, limit=None, cursor=cursor)
         return self._listing(position, timeout, row)
 
+    @refuse_unnamed_pattern
     def items(
         self,
         prefix: Key = b"",
@@ -343,6 +348,7 @@ class Keyspace(
         )
         return self._items_of(request, None, cursor, timeout)
 
+    @refuse_unnamed_pattern
     def count(
         self,
         prefix: Key = b"",
@@ -415,6 +421,7 @@ class TypedKeyspace(TypedKeys[T], Handles[str, T], Feed[str, T]):
         """
         return TypedCollection(self.raw.collection(key), self._format)
 
+    @refuse_unnamed_pattern
     @hide_catch_alls
     def keys(  # noqa: D417 -- the catch-all parameter is hidden
         self,
@@ -445,10 +452,11 @@ class TypedKeyspace(TypedKeys[T], Handles[str, T], Feed[str, T]):
         if unknown:
             raise wrong_call("keys", unknown)
         listing = self.raw.keys(
-            prefix, cursor=cursor, r=r, consistency=consistency, timeout=timeout
+            prefix=prefix, cursor=cursor, r=r, consistency=consistency, timeout=timeout
         )
         return listing.decoded(decode_key, self._format.decode_siblings)
 
+    @refuse_unnamed_pattern
     def items(
         self,
         prefix: Key = b"",
@@ -478,10 +486,11 @@ class TypedKeyspace(TypedKeys[T], Handles[str, T], Feed[str, T]):
             KVError: During iteration, if a page could not be read.
         """
         listing = self.raw.items(
-            prefix, cursor=cursor, r=r, consistency=consistency, timeout=timeout
+            prefix=prefix, cursor=cursor, r=r, consistency=consistency, timeout=timeout
         )
         return listing.decoded(self._format.decode_item, self._format.decode_siblings)
 
+    @refuse_unnamed_pattern
     def collections(
         self,
         prefix: Key = b"",
@@ -508,7 +517,7 @@ class TypedKeyspace(TypedKeys[T], Handles[str, T], Feed[str, T]):
             KVError: During iteration, if a page could not be read.
         """
         listing = self.raw.collections(
-            prefix, cursor=cursor, r=r, consistency=consistency, timeout=timeout
+            prefix=prefix, cursor=cursor, r=r, consistency=consistency, timeout=timeout
         )
         return listing.decoded(decode_key, self._format.decode_siblings)
 

@@ -12,6 +12,9 @@ from dataclasses import is_dataclass
 from functools import wraps
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
+from kvclient.errors import InvalidRequest
+from kvproto.text.habits import looks_like_pattern
+
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
 _INSTEAD = {
@@ -90,6 +93,23 @@ def refusal(message: str) -> Callable[..., NoReturn]:
     return refuse
 
 
+def _checked(
+    method: FunctionT, check: Callable[[tuple[object, ...], Mapping[str, object]], None]
+) -> FunctionT:
+    """Return a method that first shows `check` which of its arguments are named."""
+
+    def _call(self: object, *unnamed: object, **named: object) -> object:
+        check(unnamed, named)
+        return method(self, *unnamed, **named)
+
+    async def _await(self: object, *unnamed: object, **named: object) -> object:
+        check(unnamed, named)
+        return await method(self, *unnamed, **named)
+
+    wrapper = _await if inspect.iscoroutinefunction(method) else _call
+    return cast("FunctionT", wraps(method)(wrapper))
+
+
 def refuse_lone_bound(method: FunctionT) -> FunctionT:
     """Let a collection's method refuse one unnamed bound, which a keyspace takes as a prefix."""
 
@@ -100,16 +120,21 @@ def refuse_lone_bound(method: FunctionT) -> FunctionT:
                 "prefix= for the keys that begin with it, or start= for all keys from there on"
             )
 
-    def _call(self: object, *bounds: object, **options: object) -> object:
-        _check(bounds, options)
-        return method(self, *bounds, **options)
+    return _checked(method, _check)
 
-    async def _await(self: object, *bounds: object, **options: object) -> object:
-        _check(bounds, options)
-        return await method(self, *bounds, **options)
 
-    wrapper = _await if inspect.iscoroutinefunction(method) else _call
-    return cast("FunctionT", wraps(method)(wrapper))
+def refuse_unnamed_pattern(method: FunctionT) -> FunctionT:
+    """Let a scan refuse the `keys("user:*")` of redis-py. A named prefix is always literal."""
+
+    def _check(unnamed: tuple[object, ...], _named: Mapping[str, object]) -> None:
+        if unnamed and isinstance(text := unnamed[0], str) and looks_like_pattern(text):
+            raise InvalidRequest(
+                f"{text!r} looks like a pattern, but {method.__name__}() takes a literal prefix: "
+                "pass prefix= with the text before the *, or with all of it if the * is a part of "
+                "the keys"
+            )
+
+    return _checked(method, _check)
 
 
 def explain_missing(name: str) -> Callable[[FunctionT], FunctionT]:

@@ -19,12 +19,6 @@ class Entry(NamedTuple):
 Name: TypeAlias = bytes | Entry
 
 
-class StoredKey(str):
-    """A key with a `*` that a view has read from the cluster, so it is known to be no pattern."""
-
-    __slots__ = ()
-
-
 def describe(name: Name) -> str:
     """Return a key and its collection, or a value, for a message: quoted and shortened."""
     if isinstance(name, Entry):

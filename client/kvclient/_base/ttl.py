@@ -106,7 +106,7 @@ def ttl_seconds(ttl: float | timedelta, name: str = "ttl") -> float:
 
     Raises:
         TypeError: `ttl` is neither a number nor a timedelta.
-        InvalidRequest: `ttl` is a Unix time.
+        InvalidRequest: `ttl` is a Unix time of about today.
     """
     if isinstance(ttl, timedelta):
         return ttl.total_seconds()

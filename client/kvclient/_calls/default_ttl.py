@@ -1,4 +1,8 @@
-"""Checks that a `touch` without a TTL has one to set. A node would remove the key's expiry."""
+"""Checks that a call which implies an expiry, but names no TTL, gets one from its keyspace.
+
+Otherwise a `touch` would remove the key's expiry, and a `get_or_set` with a `timeout`, which is
+Django's name for the TTL, would cache its value permanently.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ _REFRESH_SHARE = 0.25
 
 
 class NoDefaultTTL(InvalidRequest):
-    """The refusal of such a touch, which the CLI words in its own terms."""
+    """The refusal of such a call, which the CLI words in its own terms."""
 
 
 def has_default_ttl(keyspace: str, cluster: ClusterConnection | None) -> bool:
@@ -19,7 +23,9 @@ def has_default_ttl(keyspace: str, cluster: ClusterConnection | None) -> bool:
     return settings is not None and settings.ttl_ms > 0
 
 
-async def require_default_ttl(keyspace: str, cluster: ClusterConnection, timeout_s: float) -> None:
+async def require_default_ttl(
+    keyspace: str, problem: str, cluster: ClusterConnection, timeout_s: float
+) -> None:
     """Raise KVError unless a keyspace has a default TTL, which it may have got just now."""
     is_fresh = has_default_ttl(keyspace, cluster) or await cluster.refresh(
         _REFRESH_SHARE * timeout_s
@@ -28,7 +34,7 @@ async def require_default_ttl(keyspace: str, cluster: ClusterConnection, timeout
         return
     if keyspace in cluster.topology.keyspaces:
         raise NoDefaultTTL(
-            f"touch has no TTL to set, because keyspace {keyspace!r} has no default TTL: pass "
+            f"{problem}, and keyspace {keyspace!r} has no default TTL: pass "
             "ttl=seconds, or ttl=math.inf for no expiry"
         )
     if is_fresh:

@@ -17,7 +17,7 @@ from types import CoroutineType
 from typing import Any, Generic, NoReturn, TypeAlias, TypeVar, cast
 
 from kvclient._base.background import unless_coroutine
-from kvclient._base.key_names import StoredKey, describe
+from kvclient._base.key_names import describe
 from kvclient._base.ttl import TTL
 from kvclient._calls.update_loop import (
     DELETE,
@@ -240,10 +240,9 @@ class Format(Generic[T]):
 def decode_key(key: bytes) -> str:
     """Return a listed key as text, or raise DecodeError."""
     try:
-        text = key.decode()
+        return key.decode()
     except UnicodeDecodeError as error:
         raise _undecodable(f"the key {describe(key)} is not UTF-8 text", key) from error
-    return StoredKey(text) if "*" in text else text
 
 
 def key_list(keys: Iterable[Key]) -> list[Key]:

@@ -48,13 +48,15 @@ _UPDATE_OPTIONS = {
 }
 
 
-def refuse_redis_options(keywords: Iterable[str]) -> None:
-    """Raise TypeError for an option of redis-py, which `update` would write as a name."""
+def wrong_update(keywords: Iterable[str]) -> TypeError:
+    """Return the error for an `update` without a mapping, or with unknown keywords."""
     for name in keywords:
         if advice := _look_up(_UPDATE_OPTIONS, name):
-            raise TypeError(
-                f"update() has no option {name!r}: use {advice}; to write that name, pass a dict"
-            )
+            return TypeError(f"update() has no option {name!r}: use {advice}")
+    return TypeError(
+        "update() takes names only in a mapping, where none can be taken for an option: write "
+        "update({name: value}), or update(row) instead of update(**row)"
+    )
 
 
 class HandleAdvice:

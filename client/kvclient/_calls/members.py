@@ -96,22 +96,14 @@ def number_bytes(what: str, number: float) -> bytes:
     return argument_bytes(number)
 
 
-def pairs_of(pairs: Any, named: Mapping[str, V], **options: object) -> Iterable[tuple[Key, V]]:
-    """Return the pairs that `dict.update` would take from its argument and its keywords.
-
-    Raises:
-        TypeError: Only `options` were given, which the caller may have meant as names.
-    """
-    if pairs is None:
-        if not named and (given := [name for name, x in options.items() if x is not None]):
-            raise TypeError(f"{given[0]} is an option of update(): to write that name, pass a dict")
-        pairs = ()
+def pairs_of(pairs: Any) -> Iterable[tuple[Key, Any]]:
+    """Return the pairs that `dict.update` would take from its argument."""
     require_several(pairs, "expected a mapping or pairs")
     if isinstance(pairs, Mapping):
-        pairs = pairs.items()
-    elif hasattr(pairs, "keys"):
-        pairs = [(name, pairs[name]) for name in pairs.keys()]  # noqa: SIM118 (it is no dict)
-    return joined([pairs, named.items()]) if named else cast("Iterable[tuple[Key, V]]", pairs)
+        return pairs.items()
+    if hasattr(pairs, "keys"):
+        return [(name, pairs[name]) for name in pairs.keys()]  # noqa: SIM118 (it is no dict)
+    return cast("Iterable[tuple[Key, Any]]", pairs)
 
 
 def joined(sources: Sequence[Iterable[Any]]) -> Iterable[Any]:
@@ -164,12 +156,6 @@ def inclusive(start: int | None, stop: int | None) -> tuple[int, int]:
         raise InvalidRequest(
             "a stop of -1 includes the last item in Redis, but excludes it in a slice: leave it "
             "out to include that item, or pass start=None or a positive stop to exclude it"
-        )
-    if start is not None and stop == 0:
-        raise InvalidRequest(
-            "a stop of 0 includes the first item in Redis, but selects nothing in a slice: use "
-            "range(0, 1) or trim(0, 1) for the first item, and clear() to remove all. The start "
-            "comes before the stop, also with reverse=True. If 0 is meant, pass start=None"
         )
     start, stop = (None if each is None else index_of(each) for each in (start, stop))
     return (1, 0) if stop == 0 else (start or 0, -1 if stop is None else stop - 1)

@@ -11,18 +11,12 @@ from typing import Any
 
 from kvclient._calls.commands import Argument
 from kvclient._calls.members import PAGE_MEMBERS, next_page_size
-from kvclient.errors import InvalidRequest
 
 
 class ScorePages:
     """Builds the commands for the pages between two scores, and filters their replies."""
 
     def __init__(self, low: bytes, high: bytes, *, reverse: bool) -> None:
-        if reverse and float(low) > float(high):
-            raise InvalidRequest(
-                f"low ({low.decode()}) is above high ({high.decode()}): give the lowest score "
-                "first, also in reverse order"
-            )
         self._begin: Argument
         self._begin, self._end = (high, low) if reverse else (low, high)
         self._reverse = reverse

@@ -16,7 +16,7 @@ from itertools import repeat
 from typing import Any, TypeAlias, cast
 
 from kvclient._base.advice import wrong_key, wrong_value
-from kvclient._base.key_names import Entry, Name, StoredKey, describe
+from kvclient._base.key_names import Entry, Name
 from kvclient._base.tracing import trace_request
 from kvclient._base.ttl import NO_EXPIRY, TTL, ExpiresAt, Lifetime, ttl_seconds
 from kvclient._routing.increments import Increment
@@ -27,7 +27,7 @@ from kvclient.bounds import KEY_BYTES, KEYSPACE_BYTES, TIMEOUT_S, TTL_S, VALUE_B
 from kvclient.errors import InvalidRequest
 from kvproto import kv_pb2 as pb
 from kvproto.policy.counter_writers import TOTAL_MAX
-from kvproto.text.habits import TTL_LIKE_TIMEOUT_S, wildcard_position
+from kvproto.text.habits import TTL_LIKE_TIMEOUT_S
 
 Key: TypeAlias = str | bytes
 Value: TypeAlias = bytes | bytearray | memoryview
@@ -147,9 +147,6 @@ def deletes(
 ) -> Iterator[tuple[Key, Operation]]:
     """Yield the deletes of a batch with their keys, checked as in `gets`."""
     keys = _checked_keys(keys, collection)
-    if not isinstance(keys, Iterator):
-        for key in keys:
-            _refuse_pattern(key, collection)
     quorum("w", w)
     consistency_level(consistency, w)
     return (
@@ -171,27 +168,21 @@ def listing(
 ) -> pb.ListRequest:
     """Return the scan request for the keys from the first bound up to, but excluding, the second.
 
-    None means no bound. An empty upper bound matches nothing, because no key sorts before it.
+    None means no bound. Crossed bounds match nothing, and so does an empty upper bound.
     """
     start, end = bounds
     request = pb.ListRequest(
         keyspace=keyspace,
         collection=collection,
         prefix=prefix_bytes(prefix),
-        # A start without an end is where the habit of a pattern shows in a range.
-        start=prefix_bytes(start) if end is None else _part_bytes(start),
-        end=b"" if end is None else _part_bytes(end) or _LEAST_KEY,
+        start=prefix_bytes(start),
+        end=b"" if end is None else prefix_bytes(end) or _LEAST_KEY,
         reverse=is_reverse,
         what=what,
         r=quorum("r", r),
         consistency=consistency_level(consistency, r),
         bare=True,
     )
-    if is_reverse and end is not None and request.start > _part_bytes(end):
-        raise InvalidRequest(
-            f"the start {describe(request.start)} is after the end {describe(_part_bytes(end))}: "
-            "give the lower bound first, also in reverse order"
-        )
     trace_request(request)
     return request
 
@@ -205,35 +196,7 @@ def row_limit(limit: int | None) -> int | None:
     return limit
 
 
-def prefix_bytes(prefix: Key | None) -> bytes:
-    """Validate a prefix, which may be empty, and return it as bytes. A str must be no pattern."""
-    literal = _part_bytes(prefix)
-    if not isinstance(prefix, str) or isinstance(prefix, StoredKey):
-        return literal
-    if (position := wildcard_position(prefix)) is not None:
-        stem = prefix[:position].rstrip("*")
-        advice = f"pass prefix={stem!r}" if stem else "leave it out to match every key"
-        if prefix[position:].strip("*"):
-            advice += " and filter the result"
-        raise InvalidRequest(
-            f"{prefix!r} looks like a pattern, but keys are matched literally: {advice}, or pass "
-            "bytes if the * is a part of the keys"
-        )
-    return literal
-
-
-def _refuse_pattern(key: Key, collection: bytes) -> None:
-    """Raise InvalidRequest if the key of a delete is meant to select several keys."""
-    if isinstance(key, str) and key[-2:] in ("*", ":*", "/*") and not isinstance(key, StoredKey):
-        prefix = f"prefix={key[:-1]!r}"
-        advice = f"delete_range({prefix})" if collection else f"delete_many(db.keys({prefix}))"
-        raise InvalidRequest(
-            f"{key!r} looks like a pattern, but a delete takes literal keys: use {advice}, or pass "
-            "bytes if the * is a part of the key"
-        )
-
-
-def _part_bytes(part: Key | None) -> bytes:
+def prefix_bytes(part: Key | None) -> bytes:
     """Return a prefix or a bound of a range as bytes. Unlike a key, it may be empty."""
     if part is None:
         return b""
@@ -495,7 +458,6 @@ def delete(
     collection: bytes = b"",
 ) -> Operation:
     """Build a delete. The connection sets its deadline."""
-    _refuse_pattern(key, collection)
     given, flags = explicit_context(context)
     name = _name_of(collection, key)
     level = consistency_level(consistency, w)

@@ -6,7 +6,6 @@ permissions given to `alter` replace all of the user's existing permissions.
 
 from __future__ import annotations
 
-import argparse
 import getpass
 import json
 import sys
@@ -126,10 +125,7 @@ def _rights(arguments: Arguments) -> list[kvclient.Right]:
                 what, scope = ("prefix", "keys") if place[0] else ("keyspace name", "keyspaces")
                 raise UsageError(f"--{role}: the {what} is empty; omit it to grant all {scope}")
             keyspace, prefix = [*place, None, ""][:2] if len(place) < 2 else place
-            try:
-                literal = argument_types.prefix(prefix or "")
-            except argparse.ArgumentTypeError as error:
-                raise UsageError(f"--{role}: {error}") from None
+            literal = argument_types.key(prefix or "")
             rights.append(kvclient.Right(role, keyspace, literal))  # type: ignore[arg-type]
     return rights
 

@@ -6,8 +6,8 @@ from kvnode.cli import common_flags as flags
 from kvnode.cli.argument_types import (
     Parser,
     integer,
+    key,
     path,
-    prefix,
 )
 from kvnode.cli.arguments import Command
 
@@ -54,7 +54,7 @@ def _restore(parser: Parser) -> None:
         help="restore only the keys that are absent, while applications keep writing",
     )  # fmt: skip
     parser.add_argument(
-        "--prefix", type=prefix, metavar="P",
+        "--prefix", type=key, metavar="P",
         help="with --missing: only keys with this prefix, and collections whose names have it",
     )  # fmt: skip
     parser.add_argument(

@@ -10,7 +10,6 @@ from kvnode.cli.argument_types import (
     integer,
     key,
     path,
-    prefix,
     seconds_or_never,
 )
 from kvnode.cli.arguments import Command
@@ -207,7 +206,7 @@ def _range(parser: Parser) -> None:
         help="the end key, exclusive; an empty one matches nothing (default: no bound)",
     )  # fmt: skip
     parser.add_argument(
-        "--prefix", type=prefix, default=b"", metavar="P", help="only keys with this prefix"
+        "--prefix", type=key, default=b"", metavar="P", help="only keys with this prefix"
     )
     parser.add_argument("--reverse", action="store_true", help="use descending order")
     parser.add_argument(
@@ -235,14 +234,7 @@ def _scan(parser: Parser) -> None:
     flags.timeout(parser, 30.0)
     flags.consistency(parser)
     flags.quorum(parser, "r", "answer")
-    parser.add_argument(
-        "prefix",
-        type=prefix,
-        nargs="?",
-        default=b"",
-        metavar="PREFIX",
-        help="only names with this prefix",
-    )
+    flags.prefix(parser, "only names with this prefix")
 
 
 def _conflicts(parser: Parser) -> None:

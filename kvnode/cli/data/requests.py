@@ -27,7 +27,7 @@ from kvnode.cli.data.resolution import VOTES_NOTE, shown_outcomes, shown_rule
 from kvnode.cli.errors import CONDITION_FAILED, FAILED, CommandError, UsageError
 from kvnode.reports.sibling_outcomes import resolve_of
 from kvproto.text.formatting import printable
-from kvproto.text.habits import TTL_LIKE_TIMEOUT_S, wildcard_position
+from kvproto.text.habits import TTL_LIKE_TIMEOUT_S, looks_like_pattern
 
 
 def get(arguments: Arguments) -> int:
@@ -109,12 +109,6 @@ def delete(arguments: Arguments) -> int:
         raise UsageError("--raw needs --if-value")
     condition = conditional.condition_of(arguments, partial(_value, is_raw=arguments.raw))
     with opened(arguments) as keys:
-        is_pattern = wildcard_position(os.fsdecode(arguments.key)) is not None
-        if is_pattern and condition is None and arguments.key not in keys:
-            raise CommandError(
-                f"key '{printable(arguments.key)}' not found, and a delete takes no pattern: pipe "
-                "`kvnode keys PREFIX -0` into `xargs -0 -n 1 kvnode delete --`"
-            )
         expect_write("the delete")
         if condition is not None:
             conditional.delete(keys, arguments, condition)
@@ -125,6 +119,8 @@ def delete(arguments: Arguments) -> int:
             raise CommandError(notes.is_collection_text(arguments)) from error
         interrupts.set_outcome("the key was deleted")
         print(f"deleted on {', '.join(sorted(result.acked_by))}, if it existed", flush=True)
+    if looks_like_pattern(os.fsdecode(arguments.key)):
+        print("kvnode: note: the * was taken as a part of the key, not as a pattern", file=sys.stderr)
     return 0
 
 

@@ -1,8 +1,8 @@
 """Turns a record of a file, which is a table row or a JSON object, into a key and a value.
 
 Without --key and --value, a record has the fields of an export. With either, it belongs to an
-ordinary table, in which only the chosen columns and `expires` and `ttl` have a meaning. An error
-about a column lists the columns that were found.
+ordinary table, in which only the chosen columns have a meaning, and `expires` and `ttl` with
+--use-expiry. An error about a column lists the columns that were found.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ class Columns:
                 wanted |= {role: role for role in TYPED_FIELDS}
         elif options.value is not None:
             wanted[VALUE] = options.value
-        if not options.ignore_expiry:
+        if options.use_expiry or (options.is_export and not options.ignore_expiry):
             chosen = set(map(normalized, wanted.values()))
             wanted |= {role: role for role in (EXPIRES, TTL) if role not in chosen}
         self._columns = {
@@ -158,9 +158,11 @@ class Columns:
             if unused := [name for name in names if name not in self.used]:
                 self._notes.add(f"these columns were not imported: {_headings(unused)}")
             return
-        for role in (EXPIRES, TTL):
-            if name := self._columns.get(role):
-                self._notes.add(f"column {name!r} sets the expiry; --ignore-expiry turns that off")
+        if self._options.use_expiry or self._options.ignore_expiry:
+            return
+        for name in names:
+            if normalized(name) in (EXPIRES, TTL) and name not in self._columns.values():
+                self._notes.add(f"column {name!r} has set no expiry; --use-expiry turns that on")
 
     def row(self, record: Record) -> Row:
         """Convert an input record to the row to store. Raises BadRow if the record is invalid."""
@@ -253,7 +255,8 @@ class Columns:
                 return 0, expiry.parse_ttl(text, is_json_number=is_number)
             return expiry.parse_time(text, self._options.time_zone, self._notes), 0.0
         except ValueError as error:
-            advice = "if the column is not an expiry, pass --ignore-expiry"
+            remedy = "omit --use-expiry" if self._options.use_expiry else "pass --ignore-expiry"
+            advice = f"if the column is not an expiry, {remedy}"
             subject = f"in column {self._name(role)!r}, the value {text[:40]!r}"
             raise BadRow(f"{subject} {error} ({advice})") from None
 

@@ -11,7 +11,6 @@ from kvnode.cli.argument_types import (
     file_name,
     key,
     path,
-    prefix,
     seconds_or_never,
     separator,
     time_zone,
@@ -42,8 +41,13 @@ def _import(parser: Parser) -> None:
         "--ttl", type=seconds_or_never, metavar="SECONDS|never",
         help="the TTL for rows without an expiry (default: the keyspace's TTL)",
     )  # fmt: skip
-    parser.add_argument(
-        "--ignore-expiry", action="store_true", help="treat the columns expires and ttl as data"
+    expiry = parser.add_mutually_exclusive_group()
+    expiry.add_argument(
+        "--use-expiry", action="store_true",
+        help="with --key or --value: let a column expires or ttl set each row's expiry",
+    )  # fmt: skip
+    expiry.add_argument(
+        "--ignore-expiry", action="store_true", help="ignore the columns expires and ttl"
     )
     parser.add_argument(
         "--time-zone", type=time_zone, metavar="ZONE",
@@ -78,10 +82,7 @@ def _export(parser: Parser) -> None:
     flags.keyspace(parser)
     flags.timeout(parser, 30.0)
     flags.consistency(parser, default="each")
-    parser.add_argument(
-        "prefix", type=prefix, nargs="?", default=b"", metavar="PREFIX",
-        help="only keys with this prefix, and collections whose names have it",
-    )  # fmt: skip
+    flags.prefix(parser, "only keys with this prefix, and collections whose names have it")
     parser.add_argument(
         "--out", type=file_name, metavar="FILE",
         help="write this file atomically (default: standard output)",
@@ -98,9 +99,7 @@ def _save(parser: Parser) -> None:
     flags.keyspace(parser)
     flags.timeout(parser, 30.0)
     flags.consistency(parser, default="each")
-    parser.add_argument(
-        "prefix", type=prefix, metavar="PREFIX", help="the key prefix; '' selects all keys"
-    )
+    flags.prefix(parser, "the key prefix; '' selects all keys", is_required=True)
     parser.add_argument("folder", type=path, metavar="DIR", help="the destination directory")
     flags.jobs(parser)
 
@@ -110,10 +109,7 @@ def _watch(parser: Parser) -> None:
     flags.keyspace(parser)
     flags.timeout(parser, 30.0)
     flags.region(parser)
-    parser.add_argument(
-        "prefix", type=prefix, nargs="?", default=b"", metavar="PREFIX",
-        help="only keys and collections with this prefix",
-    )  # fmt: skip
+    flags.prefix(parser, "only keys and collections with this prefix")
     parser.add_argument(
         "--snapshot", action="store_true",
         help="print all existing keys first, unless the cursor file has a cursor",

@@ -68,7 +68,7 @@ def parse_time(text: str, zone: tzinfo | None, notes: Notes) -> int:
     Args:
         text: An ISO 8601 time, or Unix time in seconds or milliseconds.
         zone: The time zone of a time that names none.
-        notes: Receives a note when the unit of a number had to be inferred.
+        notes: Receives a note when the unit of a number, or an offset, had to be inferred.
 
     Raises:
         ValueError: The text is not a time, or it is ambiguous.
@@ -82,12 +82,10 @@ def parse_time(text: str, zone: tzinfo | None, notes: Notes) -> int:
     if at.tzinfo is None:
         if zone is None:
             raise ValueError("has no time zone: name one, as in --time-zone UTC")
-        at = at.replace(tzinfo=zone)
-        if at.utcoffset() != at.replace(fold=1).utcoffset():
-            raise ValueError(
-                f"falls in a clock change in {zone}, so that local time occurs twice or never: "
-                "add its offset from UTC"
-            )
+        at, other = (at.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
+        if at.utcoffset() != other.utcoffset():
+            notes.add(f"expiry times in a clock change of {zone} were read as the later time")
+            at = max(at, other, key=datetime.timestamp)
     return max(1, (at - _EPOCH) // timedelta(milliseconds=1))
 
 

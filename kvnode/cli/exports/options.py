@@ -16,6 +16,7 @@ class Options:
     value: str | None = None
     prefix: bytes = b""
     ignore_expiry: bool = False
+    use_expiry: bool = False
     time_zone: tzinfo | None = None
     encoding: str | None = None
     separator: str | None = None

@@ -14,16 +14,23 @@ NEVER = (1 << 64) - 1
 """The `expires_ms` or `ttl_ms` of a write that never expires, even if the keyspace has a default
 TTL.
 """
-_YEAR_S = 365 * 86_400
+_DAY_S = 86_400
+_ABOUT_TODAY_S = 400 * _DAY_S
+"""The distance from now within which a number is taken for a time. It covers "in a year"."""
+_INT32_LIMITS = (2**31 - 1, 2**31)
+_ROUND_S = (10**9, 365 * _DAY_S, 365.25 * _DAY_S)
 
 
 def is_unix_time(ttl: float, now_s: float) -> bool:
-    """Return whether a TTL is rather a Unix time, in seconds or in milliseconds.
+    """Return whether a TTL is rather a Unix time of about today, in seconds or in milliseconds.
 
-    That is a time from a year ago to ten years ahead. As seconds of a TTL it exceeds 50 years.
+    As seconds of a TTL, such a time exceeds 50 years. The constants that programs write for so long
+    a TTL are never taken for a time, or they would begin to fail when the calendar reaches them.
     """
-    first, last = now_s - _YEAR_S, now_s + 10.1 * _YEAR_S
-    return ttl >= first and (ttl <= last or 1000 * first <= ttl <= 1000 * last)
+    first, last = now_s - _ABOUT_TODAY_S, now_s + _ABOUT_TODAY_S
+    if first <= ttl <= last:
+        return ttl not in _INT32_LIMITS and all(ttl % unit for unit in _ROUND_S)
+    return 1000 * first <= ttl <= 1000 * last
 
 
 def requested_expiry(expires_ms: int) -> int:

@@ -10,7 +10,6 @@ TTL_LIKE_TIMEOUT_S = 300
 _WILDCARD = re.compile(r"(?<![^:/])\*|\*(?![^:/])")
 
 
-def wildcard_position(prefix: str) -> int | None:
-    """Return the index of the first `*` that is at either end, or next to a `:` or `/`."""
-    found = _WILDCARD.search(prefix) if "*" in prefix else None
-    return None if found is None else found.start()
+def looks_like_pattern(prefix: str) -> bool:
+    """Return whether a prefix has a `*` at either end, or next to a `:` or `/`."""
+    return _WILDCARD.search(prefix) is not None

@@ -117,16 +117,6 @@ def test_with_keep_ttl_every_write_sets_a_missing_ttl_and_keeps_an_existing_one(
             without.expire(math.inf)
 
 
-def test_update_writes_a_field_named_keep_ttl_only_from_a_dict(kit):
-    with kit.client(timeout=30) as db:
-        fields = db.hash("bytes")
-        for named in ({"a": b"1", "keep_ttl": b"2"}, {"keep_ttl": True}):
-            with pytest.raises(TypeError, match="pass a dict"):
-                fields.update(**named)
-        fields.update({"keep_ttl": b"2"})
-        assert dict(fields) == {b"keep_ttl": b"2"}
-
-
 def test_an_increment_that_renews_the_ttl_shares_no_write_with_those_that_keep_it(kit):
     async def main():
         async with kit.async_client(timeout=30) as db:

@@ -34,7 +34,7 @@ def test_increments_of_both_sides_of_a_network_partition_add_up(kit):
     keys = (f"till:{number}" for number in range(100))
     key = next(x for x in keys if len({*sides[0]} & {*kit.replicas_of(x)}) == 1)
     with kit.client(timeout=30) as db:
-        db.hash(key).update(whole=b"10", parts=b"10")
+        db.hash(key).update({"whole": b"10", "parts": b"10"})
         db.wait_converged()
     kit.partition(list(sides))
     for nodes, amounts in zip(sides[::-1], [(0.5, 0.5, 0.5), (3, 0.25, 3)], strict=True):
@@ -82,7 +82,7 @@ def test_concurrent_increments_of_redis_clients_on_different_nodes_add_up(kit):
 
 def test_a_float_is_added_to_a_number_that_no_counter_can_hold(kit):
     with kit.client(timeout=30) as db:
-        db.hash("till").update(exponent=b"5.0e3", text=b"five")
+        db.hash("till").update({"exponent": b"5.0e3", "text": b"five"})
         assert [db.hash("till").incr("exponent", 0.5) for _ in range(2)] == [5000.5, 5001]
         assert db.hash("till").incr("large", 1e30) == 1e30
         with pytest.raises(kvclient.InvalidRequest, match="not a float"):

@@ -1,6 +1,7 @@
 """A first guess on the handle of a typed key gives the right result, or raises."""
 
 import asyncio
+import math
 import operator
 from itertools import islice, product
 
@@ -39,26 +40,22 @@ def db(kit):
         yield client
 
 
-def test_a_stop_of_zero_after_a_start_is_refused_except_in_a_slice(db):
-    jobs, items = db.as_text().list("l"), [*"abc"]
+def test_a_stop_of_zero_or_crossed_scores_select_nothing(db):
+    jobs, board, items = db.as_text().list("l"), db.sorted_set("z"), [*"abc"]
     jobs.extend(items)
-    for call, start in product((jobs.range, jobs.trim, db.sorted_set("z").range), (0, 3, -1)):
-        with pytest.raises(kvclient.InvalidRequest):
-            call(start, 0)
+    board.update({"a": 1, "b": 2})
+    for start, reverse in product((0, 3, -1), (False, True)):
+        assert jobs.range(start, 0) == board.range(start, 0, reverse=reverse) == []
+        assert [*board.between(2, 1, reverse=reverse)] == []
     for start, stop in product((None, -1, 0, 1), repeat=2):
         assert jobs[start:stop] == items[start:stop]
 
 
-@pytest.mark.parametrize(
-    "name", ["mapping", "ex", "px", "exat", "pxat", "keepttl", "nx", "xx", "gt", "lt", "ch"]
-)
-def test_update_writes_an_option_of_redis_py_only_from_a_dict(db, name):
+def test_update_writes_names_that_are_also_options(db):
+    row = dict.fromkeys(["ttl", "keep_ttl", "timeout", "mapping", "ex", "lt", "self"], 1)
     for handle in (db.as_json().hash("h"), db.as_json().sorted_set("z")):
-        with pytest.raises(TypeError):
-            handle.update({"a": 1}, **{name: 1})
-        assert not handle
-        handle.update({name: 1}, other=2)
-        assert handle.copy() == {name: 1, "other": 2}
+        handle.update(row)
+        assert (handle.copy(), handle.ttl()) == (row, math.inf)
 
 
 @pytest.mark.parametrize(("own", "given"), [(str.encode, str), (str, str.encode)])
@@ -66,7 +63,7 @@ def test_set_operations_agree_with_in_for_str_and_bytes(db, own, given):
     view = db.as_text() if own is str else db
     members, scores, expected = view.set("s"), view.sorted_set("z"), {*map(own, "ab")}
     members.update(["a", "b"])
-    scores.update(a=1, b=1)
+    scores.update({"a": 1, "b": 1})
     for names in ("", "a", "ab", "ax", "abx"):
         other, same = {*map(given, names)}, {*map(own, names)}
         for apply in OPERATORS:

@@ -98,9 +98,9 @@ def test_a_handle_does_what_its_built_in_type_does(db, kind):
 
 def test_update_does_not_take_a_lone_option_for_a_field(db):
     cart = db.as_json().hash("options")
-    with pytest.raises(TypeError, match="pass a dict"):
+    with pytest.raises(TypeError, match="mapping"):
         cart.update(timeout=5)
-    cart.update({"timeout": 5}, figs=2, ttl=600)
+    cart.update({"timeout": 5, "figs": 2}, ttl=600)
     assert (cart.copy(), cart.ttl() <= 601) == ({"timeout": 5, "figs": 2}, True)
 
 
@@ -126,7 +126,7 @@ def test_the_async_client_takes_its_own_scans_and_handles_in_bulk_calls(trio):
             assert await db.get_many(db.keys(prefix="tmp:")) in ([b"1", b"2"], [b"2", b"1"])
             await db.delete_many(db.keys(prefix="tmp:"))
             assert await db.count(prefix="tmp:") == 0
-            await (first := db.hash("first")).update(figs=b"2")
+            await (first := db.hash("first")).update({"figs": b"2"})
             await (second := db.hash("second")).update(first)
             await (names := db.set("names")).update(second.keys())
             await (values := db.list("values")).extend(second.values())

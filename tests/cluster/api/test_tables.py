@@ -114,6 +114,7 @@ def test_a_model_decides_the_order_and_the_names_of_its_fields(db):
     assert ids(articles.find(tag="x", end=NOON)) == ["early"]
     assert ids(articles.find(tag="x", start=early.at, reverse=True)) == ["late", "early"]
     assert ids(articles.find(state="draft", start=9.5)) == ["late", "early"]
+    assert ids(articles.find(tag="x", start=late.at, end=early.at, reverse=True)) == []
     assert ids(articles.find(token=UUID(int=7))) == ["never"]
     assert [*articles.find(author="Ann")] == [("late", late)]
     with pytest.raises(TypeError):

@@ -156,7 +156,7 @@ def test_writes_return_what_they_have_changed(db):
     assert tags.difference_update(["c", "d"]) == 1
     for each, value in [(user, b"1"), (board, 1)]:
         assert [each.put("a", value), each.put("a", value)] == [True, False]
-        assert each.update(a=value, b=value, c=value) == 2
+        assert each.update(dict.fromkeys("abc", value)) == 2
         assert [each.delete(), each.delete()] == [True, False]
     assert [jobs.append(b"a"), jobs.appendleft(b"b"), jobs.remove(b"a")] == [1, 2, True]
     assert jobs.extend(b"x" for _ in range(600)) == 601
@@ -190,14 +190,14 @@ def test_one_of_the_clients_of_different_nodes_changes_a_member(kit, db, call):
 )
 def test_a_removal_that_is_resolved_leaves_later_writes(kit, db, remove):
     board = db.sorted_set("k")
-    board.update(old=1, again=1)
+    board.update({"old": 1, "again": 1})
     kit.pause(*kit.ids)
     try:
         with pytest.raises(kvclient.Uncertain) as caught:
             remove(db)
     finally:
         kit.resume(*kit.ids)
-    board.update(new=2, again=2)
+    board.update({"new": 2, "again": 2})
     caught.value.resolve()
     assert board.copy() == {b"new": 2, b"again": 2}
 

@@ -71,7 +71,7 @@ def test_commands_for_keys_point_out_collections(up, run, monkeypatch):
     assert run("delete", "room:8")[2] == ""
     for key in ("user:*", "session_*", "user:*:cart", r"a\*"):
         statuses = [run(*words)[0] for words in (("put", key, "v"), *[("delete", key)] * 2)]
-        assert statuses == [0, 0, 1]  # An absent key of that form is taken for a pattern.
+        assert statuses == [0, 0, 0]
     assert run("count", "--in", "room:7") == (0, "2\n", "")
 
 

@@ -64,12 +64,10 @@ class Range(RangeStep):
     def draw(cls, rng, layout):
         fields = draw_range(rng, layout)
         limit = rng.choice((None, None, 1, 5, 129, 2_500))
-        start, end = fields["start"] or "", fields["end"]
-        is_crossed = end is not None and values.key_bytes(start) > values.key_bytes(end)
         return cls(
             **fields,
             method=rng.choice(("range", "keys")),
-            reverse=rng.random() < 0.4 and not is_crossed,
+            reverse=rng.random() < 0.4,
             limit=limit,
             break_after=rng.choice([None, *(n for n in (1, 3, 2_100) if n < (limit or 9_999))]),
         )

@@ -170,7 +170,7 @@ class ImportTable(WritingCommand):
         lines = ['{id};"{text}";{expires}\r\n'.format(**one) for one in records]
         text = json.dumps(records) if self.is_json else "ID;Text;Expires\r\n" + "".join(lines)
         (world.files / "table").write_bytes(text.encode("utf-8-sig"))
-        columns = ["--key", "id", "--value", "text", "--prefix", "row:"]
+        columns = ["--key", "id", "--value", "text", "--prefix", "row:", "--use-expiry"]
         return ["import", "table", *columns, "--keyspace", self.keyspace]
 
 

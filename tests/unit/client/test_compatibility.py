@@ -9,8 +9,13 @@ from tests.support.processes.releases import LATEST, ROOT, unpack
 
 pytestmark = pytest.mark.slow
 
-REMOVED_ARGUMENTS = set()
-"""The deliberate removals, each of which the changelog lists with its upgrade step."""
+CHANGED_ARGUMENTS = {
+    (f"{prefix}{owner}.update", name)
+    for prefix in ("", "Async")
+    for owner, mapping in (("RemoteHash", "items"), ("RemoteSortedSet", "scores"))
+    for name in ("self", mapping, "named")
+}
+"""The deliberate changes, each of which the changelog lists with its upgrade step."""
 
 
 def load(tree):
@@ -19,8 +24,8 @@ def load(tree):
 
 
 def is_deliberate(change):
-    is_removal = change.kind is griffe.BreakageKind.PARAMETER_REMOVED
-    return is_removal and (change.obj.path, change.old_value.name) in REMOVED_ARGUMENTS
+    argument = getattr(change.old_value, "name", None)
+    return (".".join(change.obj.path.split(".")[-2:]), argument) in CHANGED_ARGUMENTS
 
 
 def breaks(released, tree):

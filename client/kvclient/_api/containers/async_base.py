@@ -16,8 +16,8 @@ from kvclient._calls import validation
 from kvclient._calls.cleanups import giving_back
 from kvclient._calls.commands import Argument, only_reply, request_of, seconds_of_pttl
 from kvclient._calls.conditions import wait_seconds
-from kvclient._calls.handle_advice import HandleAdvice, refuse_redis_options
-from kvclient._calls.members import GROUP_MEMBERS, PAGE_MEMBERS, Codec, K, V, name_bytes, pairs_of
+from kvclient._calls.handle_advice import HandleAdvice
+from kvclient._calls.members import GROUP_MEMBERS, PAGE_MEMBERS, Codec, K, V, name_bytes
 from kvclient._calls.pipeline import GroupedWrite, Pipeline
 from kvclient._calls.validation import Key
 from kvclient.errors import (
@@ -383,16 +383,6 @@ class AsyncContainer(HandleAdvice, Generic[K, V]):
                 raise
             left_s = ends_at - monotonic()
         return convert(reply)
-
-    def _update_of(
-        self, given: Any, named: dict[str, Any], ttl: TTL, keep_ttl: Any, timeout: float | None
-    ) -> tuple[Iterable[tuple[Key, Any]], Expiry]:
-        """Return the pairs that a mapping's `update` writes, and its expiry."""
-        if not isinstance(keep_ttl, bool):
-            raise TypeError("keep_ttl must be True or False: to write that name, pass a dict")
-        refuse_redis_options(named)
-        pairs = pairs_of(given, named, ttl=ttl, keep_ttl=keep_ttl or None, timeout=timeout)
-        return pairs, (ttl, keep_ttl)
 
     async def _write_groups(
         self,

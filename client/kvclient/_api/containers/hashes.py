@@ -5,14 +5,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, overload
+from typing import Any, Never, overload
 
 from kvclient._api.containers.base import Container
 from kvclient._api.containers.protocols import MISSING, MappingAccess
+from kvclient._base.advice import explain_missing, hide_catch_alls
 from kvclient._base.sources import Source, collected
 from kvclient._base.ttl import TTL
+from kvclient._calls import conditions
 from kvclient._calls.commands import only_reply
 from kvclient._calls.field_increments import FieldIncrement
+from kvclient._calls.handle_advice import wrong_update
 from kvclient._calls.members import (
     D,
     K,
@@ -21,6 +24,7 @@ from kvclient._calls.members import (
     groups_of,
     name_bytes,
     number_bytes,
+    pairs_of,
     removals_of,
     writes_of,
 )
@@ -125,14 +129,17 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
             timeout=timeout,
         )
 
-    def update(  # type: ignore[override,unused-ignore]
+    @explain_missing("items")
+    @hide_catch_alls
+    def update(  # type: ignore[override,unused-ignore]  # noqa: D417
         self,
-        items: Pairs[V] | Source[tuple[Key, V]] | None = None,
+        items: Pairs[V] | Source[tuple[Key, V]],
+        /,
         *,
         ttl: TTL = None,
         keep_ttl: bool = False,
         timeout: float | None = None,
-        **named: V,
+        **unknown: Never,
     ) -> int:
         """Write any number of fields. A collection of up to 1,023 and 1 MiB is written atomically.
 
@@ -141,8 +148,6 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
             ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
-            **named: Further fields. Pass those named like an option, also one of redis-py such as
-                `mapping` or `ex`, in `items`.
 
         Returns:
             How many of the fields are new.
@@ -151,8 +156,11 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
+        if unknown or items is None:
+            raise wrong_update(unknown)
+        conditions.flag("keep_ttl", keep_ttl)
         given = items.items() if isinstance(items, MappingAccess) else items
-        pairs, expiry = self._update_of(collected(given), named, ttl, keep_ttl, timeout)
+        pairs, expiry = pairs_of(collected(given)), (ttl, keep_ttl)
         return self._write_groups("HSET", writes_of(pairs, self._encoded), int, expiry, timeout)
 
     def setdefault(

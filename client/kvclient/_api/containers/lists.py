@@ -274,7 +274,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
 
         Args:
             start: The first position, as in a slice.
-            stop: The position after the last, as in a slice. 0 and -1 are refused after a start.
+            stop: The position after the last, as in a slice. -1 is refused after a start.
             r: How many replicas must respond. With 1, the key can be read wherever it can be
                 changed, but the result may miss writes. Defaults to the keyspace's r.
             timeout: Seconds for the whole call, including retries.
@@ -298,13 +298,19 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
 
         Args:
             start: The first position to keep, as in a slice.
-            stop: The position after the last, as in a slice. 0 and -1 are refused after a start.
+            stop: The position after the last, as in a slice. After a start, -1 is refused, and so
+                is 0 unless the start is positive.
             timeout: Seconds for each group, including retries.
 
         Raises:
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
+        if stop == 0 and start is not None and index_of(start) <= 0:
+            raise InvalidRequest(
+                "a stop of 0 keeps the first item in Redis, but no item in a slice: use "
+                "trim(0, 1) to keep the first item, or trim(stop=n) if n can be 0"
+            )
         pipeline = self._pipeline(("LTRIM", *inclusive(start, stop)))
         self._remove_range(pipeline, nothing, 0, timeout)
 

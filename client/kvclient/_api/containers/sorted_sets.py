@@ -10,10 +10,12 @@ from typing import Any, Never, overload
 
 from kvclient._api.containers.base import Container
 from kvclient._api.containers.protocols import MISSING, MappingAccess
-from kvclient._base.advice import hide_catch_alls
+from kvclient._base.advice import explain_missing, hide_catch_alls
 from kvclient._base.sources import Source, collected
 from kvclient._base.ttl import TTL
+from kvclient._calls import conditions
 from kvclient._calls.commands import Argument
+from kvclient._calls.handle_advice import wrong_update
 from kvclient._calls.members import (
     D,
     K,
@@ -21,6 +23,7 @@ from kvclient._calls.members import (
     inclusive,
     name_bytes,
     number_bytes,
+    pairs_of,
     removals_of,
     writes_of,
 )
@@ -108,14 +111,17 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             timeout=timeout,
         )
 
-    def update(  # type: ignore[override,unused-ignore]
+    @explain_missing("scores")
+    @hide_catch_alls
+    def update(  # type: ignore[override,unused-ignore]  # noqa: D417
         self,
-        scores: Pairs[float] | Source[tuple[Key, float]] | None = None,
+        scores: Pairs[float] | Source[tuple[Key, float]],
+        /,
         *,
         ttl: TTL = None,
         keep_ttl: bool = False,
         timeout: float | None = None,
-        **named: float,
+        **unknown: Never,
     ) -> int:
         """Add or change any number of members, atomically for a collection of up to 341 and 1 MiB.
 
@@ -124,8 +130,6 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             ttl: A new TTL for the whole key, as for `expire`. It is stored with the change.
             keep_ttl: Keep the key's expiry time; `ttl` then applies only if the key has none.
             timeout: Seconds for each group, including retries.
-            **named: Further members. Pass those named like an option, also one of redis-py such as
-                `nx` or `gt`, in `scores`.
 
         Returns:
             How many of the members are new.
@@ -134,8 +138,11 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             Uncertain: Some members may have been written. The call can be repeated.
             KVError: Any other failure. Nothing was written.
         """
+        if unknown or scores is None:
+            raise wrong_update(unknown)
+        conditions.flag("keep_ttl", keep_ttl)
         given = scores.items() if isinstance(scores, MappingAccess) else scores
-        pairs, expiry = self._update_of(collected(given), named, ttl, keep_ttl, timeout)
+        pairs, expiry = pairs_of(collected(given)), (ttl, keep_ttl)
         return self._write_groups("ZADD", writes_of(pairs, _encoded), int, expiry, timeout)
 
     def setdefault(
@@ -429,7 +436,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
 
         Args:
             start: The first position, as in a slice.
-            stop: The position after the last, as in a slice. 0 and -1 are refused after a start.
+            stop: The position after the last, as in a slice. -1 is refused after a start.
             reverse: Count from the highest score.
             r: How many replicas must respond. With 1, the key can be read wherever it can be
                 changed, but the result may miss writes. Defaults to the keyspace's r.

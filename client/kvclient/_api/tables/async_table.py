@@ -190,7 +190,7 @@ class AsyncTable(Generic[T]):
         Raises:
             TypeError: The table has no such index, or a value or bound has another type than its
                 field.
-            InvalidRequest: The index has no order to bound, or `start` is after `end`.
+            InvalidRequest: The index has no order to bound.
         """
         if len(index) != 1 or not index.keys() <= self._definitions.keys():
             raise TypeError(

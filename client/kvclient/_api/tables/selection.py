@@ -111,6 +111,6 @@ def _bounds(definition: Definition, start: object, end: object) -> Span:
         raise InvalidRequest(f"a bound must be at most {INDEX_ORDER_BYTES:,} bytes")
     if low and high and low[:1] != high[:1]:
         raise TypeError("start and end must have the same type")
-    if low and high and low > high:
-        raise InvalidRequest("start is after end: start is the lower bound, also in reverse order")
+    if low and high:
+        return Span(low, max(low, high))
     return Span(low or high[:1], high or low[:1] + _LAST)

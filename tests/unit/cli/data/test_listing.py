@@ -102,12 +102,10 @@ def test_a_pattern_is_refused_as_a_prefix(run, fake, command, pattern):
     assert not fake.asked
 
 
-@pytest.mark.parametrize(
-    ("typed", "sent"), [(r"user:\*", b"user:*"), (r"\*:a:\*:b", b"*:a:*:b"), ("a*b", b"a*b")]
-)
-def test_a_prefix_can_contain_a_literal_star(run, fake, typed, sent):
-    assert run("count", typed, *SEEDS)[0] == 0
-    assert ("count", {"prefix": sent, "r": None, "timeout": 30.0}) in fake.asked
+@pytest.mark.parametrize("words", [["a*b"], ["--prefix", "user:*"], ["--prefix", r"\*:a"]])
+def test_a_prefix_can_contain_a_literal_star(run, fake, words):
+    assert run("count", *words, *SEEDS)[0] == 0
+    assert ("count", {"prefix": words[-1].encode(), "r": None, "timeout": 30.0}) in fake.asked
 
 
 def test_a_slow_search_for_collections_is_abandoned(run, fake, monkeypatch):

@@ -142,13 +142,18 @@ def test_a_time_at_or_before_the_epoch_has_expired(expires):
     assert row_of({"key": "k", "value": "", "expires": expires}, 1).expires_ms == 1
 
 
-def test_a_time_without_a_zone_is_in_the_named_zone_unless_it_is_ambiguous():
+def test_a_time_without_a_zone_is_in_the_named_zone():
     fields = {"key": "k", "value": "", "expires": "2031-01-01 00:00:00"}
     assert row_of(fields, 1, time_zone=UTC).expires_ms == END_OF_2030_MS
     paris = ZoneInfo("Europe/Paris")
     assert row_of(fields, 1, time_zone=paris).expires_ms == END_OF_2030_MS - 3_600_000
-    with pytest.raises(BadLine, match="clock change"):
-        row_of(fields | {"expires": "2030-10-27 02:30"}, 1, time_zone=paris)
+
+
+@pytest.mark.parametrize("local", ["2030-10-27 02:30", "2030-03-31 02:30"])
+def test_a_time_in_a_clock_change_is_the_later_one(local):
+    fields = {"key": "k", "value": "", "expires": local}
+    later = row_of(fields | {"expires": f"{local}+01:00"}, 1)
+    assert row_of(fields, 1, time_zone=ZoneInfo("Europe/Paris")) == later
 
 
 def test_a_ttl_column_holds_seconds_or_never():
@@ -164,12 +169,13 @@ def test_never_survives_a_round_trip():
     assert row_of(fields_of(row, always), 1) == row
 
 
-def test_an_expiry_column_of_an_ordinary_table_is_noted_and_can_be_ignored():
+def test_an_expiry_column_of_an_ordinary_table_is_data_unless_it_is_chosen():
     table = "host,ttl\na,60\n"
 
     [row], notes = read_with_notes(table, key="host")
 
-    assert row.ttl_s == 60
-    assert "--ignore-expiry" in notes
-    assert read(table, key="host", ignore_expiry=True) == [row._replace(ttl_s=0)]
+    assert row.ttl_s == 0
+    assert "--use-expiry" in notes
+    assert read(table, key="host", use_expiry=True) == [row._replace(ttl_s=60)]
+    assert read("key,value,ttl\na,b,60\n", ignore_expiry=True) == [Row(b"a", b"b")]
     assert read(table, key="host", value="ttl") == [Row(b"a", b"60")]

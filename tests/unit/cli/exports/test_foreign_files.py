@@ -60,7 +60,7 @@ def test_a_mongodb_document_is_stored_unchanged_under_its_id(given, key, layout)
 
 @pytest.mark.parametrize("at", ["2031-01-01T00:00:00Z", {"$numberLong": "1924992000000"}])
 def test_a_mongodb_date_can_be_the_expiry(at):
-    [row] = read(json.dumps({"_id": "a", "expires": {"$date": at}}), key="_id")
+    [row] = read(json.dumps({"_id": "a", "expires": {"$date": at}}), key="_id", use_expiry=True)
 
     assert row.expires_ms == 1_924_992_000_000
 
@@ -124,7 +124,7 @@ def test_a_key_column_that_occurs_twice_is_chosen_by_its_number():
 
 def test_an_expiry_column_that_occurs_twice_is_refused():
     with pytest.raises(BadLine, match="two columns"):
-        imported("id,ttl,ttl\n1,2,3\n", "--key id")
+        imported("id,ttl,ttl\n1,2,3\n", "--key id --use-expiry")
 
 
 @pytest.mark.parametrize(

@@ -137,7 +137,7 @@ def test_a_waiter_computes_once_two_other_callers_have_stored_nothing(nodes, cac
 @pytest.mark.parametrize("answered", range(7))
 def test_an_outage_at_any_step_costs_one_timeout(nodes, cache, answered):
     nodes.answered = answered
-    assert cache.get_or_set("k", lambda: b"v", timeout=2) == b"v"
+    assert cache.get_or_set("k", lambda: b"v", ttl=60, timeout=2) == b"v"
     assert nodes.now == pytest.approx(2)
 
 

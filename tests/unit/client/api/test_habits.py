@@ -12,9 +12,7 @@ import pytest
 
 import kvclient
 import kvnode
-from kvclient._admin.users import user_settings
 from kvclient._base import advice
-from kvclient._calls.feed_pages import changes_request
 from kvclient._calls.one_pass import one_pass
 from kvproto import kv_pb2 as pb
 from tests.support.certificates import Authority
@@ -84,6 +82,9 @@ def test_repr_shows_the_cluster_and_the_state_but_no_password(db, cluster, tmp_p
         (lambda db: db.lock("k").acquire(timeout=1), "wait="),
         (lambda db: db.lock("k", blocking_timeout=1), "wait="),
         (lambda db: db.incr("k", 1.5), "hash(key).incr("),
+        (lambda db: db.hash("k").update(mapping={"a": b"1"}), "first argument"),
+        (lambda db: db.hash("k").update({"a": b"1"}, ex=60), "ttl="),
+        (lambda db: db.sorted_set("k").update({"a": 1}, gt=True), "keep_highest("),
         (lambda db: db.keys(pattern="a*"), "prefix="),
         (lambda db: db.as_text().keys(match="a*"), "prefix="),
     ],
@@ -210,41 +211,6 @@ def test_a_generated_listing_does_not_pretend_to_end_after_an_error_or_a_first_p
     for each in (whole, broken):
         with pytest.raises(TypeError, match="request a new"):
             list(each)
-
-
-PREFIXED = [
-    lambda db, prefix: db.keys(prefix),
-    lambda db, prefix: db.as_text().items(prefix),
-    lambda db, prefix: db.rows(prefix),
-    lambda db, prefix: db.collections(prefix),
-    lambda db, prefix: db.count(prefix),
-    lambda db, prefix: db.collection("c").range(prefix),
-    lambda db, prefix: db.collection("c").delete_range(prefix=prefix),
-    lambda _, prefix: changes_request(
-        "default", None, prefix=prefix, snapshot=False, shard=(0, 1), limit=1, wait=0
-    ),
-    lambda _, prefix: user_settings("ada", None, [kvclient.Right("read", "carts", prefix)]),
-]
-
-
-@pytest.mark.parametrize("call", PREFIXED, ids=itertools.count())
-def test_only_a_prefix_of_bytes_may_end_in_a_star(db, cluster, call):
-    with pytest.raises(kvclient.InvalidRequest, match="prefix='user:'"):
-        call(db, "user:*")
-    assert not cluster.received
-    call(db, b"user:*")
-    call(db, "a*b")
-
-
-def test_crossed_bounds_are_refused_only_in_reverse(db):
-    room = db.collection("c")
-    for scan in (room.range, room.keys, room.as_text().range):
-        for bounds in (("z", "a"), ("z", "")):
-            with pytest.raises(kvclient.InvalidRequest):
-                scan(*bounds, reverse=True)
-        assert [*scan("z", "a"), *scan("a", "a", reverse=True), *scan(end="", reverse=True)] == []
-    with pytest.raises(kvclient.InvalidRequest):
-        list(db.sorted_set("board").between(100, 9.5, reverse=True))
 
 
 def test_a_collection_refuses_a_single_unnamed_bound(db, cluster):

@@ -1,14 +1,15 @@
 """An argument that means something else in Django or Redis is refused before anything is sent."""
 
+import asyncio
 import math
 from dataclasses import dataclass, make_dataclass
+from itertools import product
 
 import pydantic
 import pytest
 
 import kvclient
 from kvclient import ExpiresAt, InvalidRequest
-from kvproto import kv_pb2 as pb
 
 
 @pytest.mark.parametrize("timeout", [300, 86_400.0])
@@ -27,57 +28,68 @@ def test_a_long_timeout_without_a_ttl_is_refused(db, cluster, timeout):
 def test_a_timeout_that_cannot_be_meant_as_a_ttl_is_accepted(cluster, options):
     with kvclient.Client(cluster.seeds, timeout=600) as db:
         db.put("k", b"v", **options)
-        assert db.get_or_set("k", pytest.fail, **options) == b"v"
+        db.keyspace("brief").put("k", b"v")
+        assert db.keyspace("brief").get_or_set("k", pytest.fail, **options) == b"v"
+
+
+def test_a_timeout_of_get_or_set_needs_a_ttl_for_a_hit_and_for_a_miss(db, cluster):
+    async def connect_and_call():
+        other = kvclient.AsyncClient(cluster.seeds)
+        try:
+            await other.get_or_set("miss", pytest.fail, timeout=60)
+        finally:
+            await other.close()
+
+    db.put("hit", b"v")
+    for keys, key in product((db, db.as_text(), db.collection("c")), ("hit", "miss")):
+        with pytest.raises(InvalidRequest, match="ttl="):
+            keys.get_or_set(key, pytest.fail, timeout=60)
+    with pytest.raises(InvalidRequest, match="ttl="):
+        asyncio.run(connect_and_call())
+    assert db.get_or_set("hit", pytest.fail, ttl=math.inf, timeout=60) == b"v"
+
+
+def test_get_or_set_computes_if_no_node_can_say_whether_there_is_a_default_ttl(cluster):
+    async def main():
+        db = kvclient.AsyncClient(cluster.seeds)
+        try:
+            return await db.get_or_set("k", lambda: b"v", timeout=0.2)
+        finally:
+            await db.close()
+
+    for node in cluster.nodes:
+        node.kill()
+    assert asyncio.run(main()) == b"v"
 
 
 @pytest.mark.parametrize("pattern", ["user:*:cart", "*:a", "*a", "a/*b", "a*:b", "a*", "a*b:*c"])
-def test_a_pattern_is_refused_as_a_prefix_unless_it_is_bytes(db, pattern):
-    for scan in (db.keys, db.as_json().items, db.count, lambda x: next(db.watch(x))):
-        with pytest.raises(InvalidRequest, match="pattern"):
+def test_a_pattern_is_refused_as_an_unnamed_prefix_unless_it_is_bytes(db, pattern):
+    view = db.as_json()
+    scans = db.keys, db.items, db.rows, db.key_types, db.collections, db.collection_rows, db.watch
+    for scan in (*scans, db.count, view.keys, view.items, view.collections, view.count):
+        with pytest.raises(InvalidRequest, match="prefix="):
             scan(pattern)
-    db.keys(pattern.encode())
+        scan(pattern.encode())
+        scan("sum:2*3")
+    with pytest.raises(InvalidRequest, match="prefix="):
+        asyncio.run(kvclient.AsyncClient("127.0.0.1:1").count(pattern))
 
 
-def test_a_star_within_a_word_is_literal(db):
-    db.keys("sum:2*3")
-    db.put("a*", b"v")
-    db.delete("a*")
-    assert db.get("a*") is None
-
-
-@pytest.mark.parametrize("pattern", ["*", "user:*", "user/*"])
-def test_a_delete_refuses_a_pattern_unless_it_is_bytes(db, pattern):
-    db.put_many({"first": b"v", pattern: b"v"})
-    calls = (db, "delete_many"), (db.as_text(), "delete_many"), (db.collection("c"), "delete_range")
-    for keys, instead in calls:
-        with pytest.raises(InvalidRequest, match=instead):
-            keys.delete(pattern)
-        with pytest.raises(InvalidRequest):
-            del keys[pattern]
-        for batch in (["first", pattern], iter([pattern])):
-            with pytest.raises(InvalidRequest):
-                keys.delete_many(batch)
-    assert db.get_many(["first", pattern]) == [b"v", b"v"]
-    db.delete(pattern.encode())
-    assert db.get(pattern) is None
+@pytest.mark.parametrize("start", [0, -1])
+def test_a_trim_that_keeps_an_item_in_redis_but_none_in_a_slice_is_refused(db, start):
+    with pytest.raises(InvalidRequest, match="stop="):
+        db.list("jobs").trim(start, 0)
 
 
 @pytest.mark.parametrize(
-    "erase",
-    [
-        lambda view: view.delete_many(view.keys()),
-        lambda view: view.delete_many(sorted(view)),
-        lambda view: [view.delete(key) for key, _ in view.items()],
-    ],
-    ids=["listing", "list", "loop"],
+    "row", [{}, {"name": 1}, {"ttl": 5}, {"name": 1, "timeout": 5}, {"items": {}}, {"scores": {}}]
 )
-def test_a_view_deletes_a_listed_key_that_looks_like_a_pattern(db, cluster, erase):
-    db.put("user:*", b"v")
-    page = pb.ListResponse(entries=[pb.ListEntry(key=b"user:*", value=b"v")])
-    for node in cluster.nodes:
-        node.on_list = lambda _: page
-    erase(db.as_text())
-    assert db.get("user:*") is None
+def test_update_takes_no_names_as_keywords(db, row):
+    for handle in (db.as_json().hash("k"), db.sorted_set("k")):
+        with pytest.raises(TypeError, match="mapping"):
+            handle.update(**row)
+        with pytest.raises(TypeError, match="mapping"):
+            handle.update({"a": 1}, other=1)
 
 
 @pytest.mark.parametrize("duration", [60, 3_600, 60_000, 10**9 - 1])

@@ -14,7 +14,7 @@ from kvclient._calls import validation
 from kvclient._calls.update_loop import put_keeping_ttl
 from kvclient.django import KvnodeCache
 from kvproto import kv_pb2 as pb
-from kvproto.formats.expiry import NEVER
+from kvproto.formats.expiry import NEVER, is_unix_time
 from tests.support.fakes.connection import FakeConnection
 
 LATER_MS = 4_102_444_800_123
@@ -75,7 +75,7 @@ def test_an_absolute_expiry_in_another_unit_is_refused(per_second):
 
 
 @pytest.mark.parametrize("per_second", [1, 1_000])
-@pytest.mark.parametrize("ahead_s", [-3_600, 60, 10 * 365 * 86_400])
+@pytest.mark.parametrize("ahead_s", [-3_600, 60, 366 * 86_400])
 def test_a_unix_time_is_refused_as_a_ttl(db, cluster, per_second, ahead_s):
     ttl = (time.time() + ahead_s) * per_second
     for call in (
@@ -109,6 +109,14 @@ def test_a_deliberately_long_ttl_is_accepted(db):
     for years in (10, 30, 100):
         db.put("k", b"v", ttl=years * 365 * 86_400)
     db.put("k", b"v", ttl=timedelta(days=60 * 365))
+
+
+@pytest.mark.parametrize(
+    "ttl", [2**31 - 1, 2**31, 2 * 10**9, 60 * 365 * 86_400, 70 * 365.25 * 86_400]
+)
+def test_a_constant_for_a_long_ttl_stays_valid_when_the_calendar_reaches_it(ttl):
+    assert not any(is_unix_time(ttl, now_s) for now_s in range(17 * 10**8, 23 * 10**8, 10**6))
+    assert is_unix_time(ttl + 7, ttl)
 
 
 def test_a_touch_without_a_ttl_needs_a_default_ttl(db, cluster):

@@ -42,7 +42,7 @@ def test_an_iterator_is_read_one_group_at_a_time():
 def test_slices_select_the_same_items_as_in_python():
     items, bounds = list(range(4)), [None, -(10**30), *range(-6, 7), 10**30]
     for start, stop in product(bounds, bounds):
-        if start is not None and stop in (0, -1):
+        if start is not None and stop == -1:
             with pytest.raises(InvalidRequest):
                 inclusive(start, stop)
             continue

@@ -35,7 +35,6 @@ MISTAKES = {
         lambda _, posts: posts.put_many([("1", {}), ("2", {}, -1)]),
         lambda _, posts: posts.find(tag=math.nan),
         lambda _, posts: posts.find(author="a", start=1),
-        lambda _, posts: posts.find(tag="a", start=2, end=1, reverse=True),
         lambda _, posts: posts.find(tag="a", end="x" * (INDEX_ORDER_BYTES + 1)),
     ],
 }
