@@ -120,7 +120,7 @@ def delete(arguments: Arguments) -> int:
         interrupts.set_outcome("the key was deleted")
         print(f"deleted on {', '.join(sorted(result.acked_by))}, if it existed", flush=True)
     if looks_like_pattern(os.fsdecode(arguments.key)):
-        print("kvnode: note: the * was taken as a part of the key, not as a pattern", file=sys.stderr)
+        print("kvnode: note: the * was taken literally, not as a pattern", file=sys.stderr)
     return 0
 
 
