@@ -14,16 +14,17 @@ from typing import Any, Final
 
 from kvnode.core.jobs.summaries.summary import Answer, PlaceOf, Question
 from kvnode.core.keys import encode_key
-from kvnode.core.messages.events import GetResult
 from kvnode.core.ring.quorums import Quorum, are_met, quorums
 from kvnode.core.typed_keys import MEMBER_MARK, KeyType
 from kvnode.redis.procedures.steps import Steps, Unbuffered, sleep
 from kvnode.redis.protocol.replies import Reply
 from kvnode.redis.state.list_entries import claim_in
 from kvnode.redis.state.session import Session
+from kvnode.redis.typed.draft_counts import NoAnswer, Tally
 from kvnode.redis.typed.homes import call_replica, home_procedure, replicas_of
 from kvnode.redis.typed.keys import Span, TypedKey
-from kvnode.redis.values.buffer import buffer_of
+from kvnode.redis.values.buffer import WriteBuffer, buffer_of
+from kvnode.redis.values.draft_scans import MemberDrafts
 
 SCANNED_MEMBERS = 128
 """A command counts or skips fewer members than this without having summaries built."""
@@ -56,9 +57,13 @@ class Inquiry:
         self._pages = 0
 
     def before_scan(self) -> Steps[Answer | None]:
-        """Return the answer if this node's own summary shows that the key is large."""
+        """Return the answer if a tally or this node's own summary shows that the key is large."""
         key, summaries = self._key, self._key.session.host.node.background.summaries
-        if not summaries.has(_prefix(key.session, key.key, key.key_type.letter), key.watermark):
+        buffer, letter = buffer_of(key.session), key.key_type.letter
+        drafts = buffer and buffer.member_drafts(key.session.keyspace, key.key)
+        tally = drafts and drafts.tallies.get((letter, key.watermark))
+        is_tallied = tally is not None and tally.stored_total is not None
+        if not (is_tallied or summaries.has(_prefix(key.session, key.key, letter), key.watermark)):
             return None
         return (yield from self.ask())
 
@@ -70,33 +75,31 @@ class Inquiry:
     def ask(self) -> Steps[Answer | None]:
         """Return the answer on which a quorum agrees, or None. Missing summaries get built.
 
-        A count includes the members that wait in the command's buffer.
+        It includes the members that wait in the command's buffer.
         """
-        session, name = self._key.session, self._key.key
+        session = self._key.session
         buffer = buffer_of(session)
-        if buffer is None or not buffer.has_changed(session.keyspace, name):
-            return (yield from self._ask_replicas())
-        if self._question.position is not None or buffer.has_replaced(session.keyspace, name):
+        if buffer is None or not (drafts := buffer.member_drafts(session.keyspace, self._key.key)):
+            return (yield from self._ask_replicas(self._question))
+        if self._question.covers_values:
             return None
-        if (answer := (yield from self._ask_replicas())) is None:
+        # No other command of the wave runs meanwhile, so none can store the drafts.
+        answer: Answer | None = yield Unbuffered(self._ask_tally(buffer, drafts))
+        return answer
+
+    def _ask_tally(self, buffer: WriteBuffer, drafts: MemberDrafts) -> Steps[Answer | None]:
+        key, question = self._key, self._question
+        if (name := (key.key_type.letter, key.watermark)) not in drafts.tallies:
+            drafts.tallies[name] = Tally(PLACES[key.key_type], is_replaced=drafts.is_replaced)
+        tally: Tally = drafts.tallies[name]
+        try:
+            yield from tally.count_stored(question, self._ask_replicas)
+            yield from tally.catch_up(key, drafts, buffer)
+            return (yield from tally.answer(question, self._ask_replicas))
+        except NoAnswer:
             return None
-        prefix = MEMBER_MARK + self._key.key_type.letter
-        drafts = yield Unbuffered(buffer.changed_members(session.keyspace, name, prefix))
-        change = sum(
-            self._counts(entry, draft.shown(self._key.now_ms)) - self._counts(entry, draft.stored)
-            for entry, draft in drafts.items()
-        )
-        return answer._replace(total=answer.total + change)
 
-    def _counts(self, entry: bytes, member: GetResult) -> bool:
-        """Return whether a member has a place within the question's range."""
-        key, (start, end, *_) = self._key, self._question
-        if member.value is None or member.timestamp <= key.watermark:
-            return False
-        place = PLACES[key.key_type](entry[len(MEMBER_MARK) :], member.value)
-        return place is not None and start <= place and not b"" < end <= place
-
-    def _ask_replicas(self) -> Steps[Answer | None]:
+    def _ask_replicas(self, question: Question) -> Steps[Answer | None]:
         session = self._key.session
         node, totals = session.host.node, session.host.totals
         topology = node.topology
@@ -106,15 +109,17 @@ class Inquiry:
         needed = quorums(topology, owners, session.scope(), session.terms.r or keyspace.r)
         replicas = [*filter(node.coordinator.can_coordinate, needed[0].nodes)]
         replicas.sort(key=lambda each: (each != node.number, topology.is_remote(node.number, each)))
-        answer = yield from self._agreed(replicas, needed)
+        answer = yield from self._agreed(question, replicas, needed)
         if answer is None or node.topology.epoch != topology.epoch:
             totals.summary_misses += 1
             return None
         totals.summary_hits += 1
         return answer
 
-    def _agreed(self, replicas: Sequence[int], needed: Sequence[Quorum]) -> Steps[Answer | None]:
-        key, (start, end, position, covers_values) = self._key, self._question
+    def _agreed(
+        self, question: Question, replicas: Sequence[int], needed: Sequence[Quorum]
+    ) -> Steps[Answer | None]:
+        key, (start, end, position, covers_values) = self._key, question
         procedure = summary_of_values if covers_values else summary_answer
         arguments = [key.key_type.letter, b"%d" % key.watermark, start, end]
         arguments.append(b"" if position is None else b"%d" % position)

@@ -56,7 +56,7 @@ from kvnode.redis.values.commits import (
     repeat_overtaken,
     within_limits,
 )
-from kvnode.redis.values.draft_scans import MemberDrafts, for_store, overlaid
+from kvnode.redis.values.draft_scans import DraftScans, MemberDrafts
 from kvnode.redis.values.drafts import OVERWRITES, Address, Draft
 from kvnode.redis.values.latching import (
     NotBegun,
@@ -139,9 +139,7 @@ class WriteBuffer:
     def _clear(self) -> None:
         self._drafts: dict[Address, Draft] = {}
         """In the order of their first writes, and so headers before their members."""
-        self._members: dict[tuple[str, bytes], MemberDrafts] = {}
-        self._replaced: set[tuple[str, bytes]] = set()
-        """The keys with a put or a delete, whose stored members no longer count."""
+        self._scans = DraftScans()
         self._numbers: set[Address] = set()
         """The records in which a run has read a number, and which may therefore be counters."""
         self._followers: set[tuple[str, bytes]] = set()
@@ -163,11 +161,11 @@ class WriteBuffer:
     def has_changed(self, keyspace: str, key: bytes) -> bool:
         """Return whether a write of a key or of one of its members is waiting."""
         draft = self._drafts.get((keyspace, b"", key))
-        return (keyspace, key) in self._members or (draft is not None and draft.is_changed)
+        return bool(self.member_drafts(keyspace, key)) or (draft is not None and draft.is_changed)
 
-    def has_replaced(self, keyspace: str, key: bytes) -> bool:
-        """Return whether a put or a delete of a key is waiting."""
-        return (keyspace, key) in self._replaced
+    def member_drafts(self, keyspace: str, key: bytes) -> MemberDrafts | None:
+        """Return the drafts of a key's members, or None if the store has its members."""
+        return self._scans.drafts_of((keyspace, key))
 
     def decides(self, keyspace: str) -> bool:
         """Return whether the latches exclude all other commands from the members of its keys."""
@@ -260,7 +258,7 @@ class WriteBuffer:
         if isinstance(request, ScanRequest):
             if not request.collection:
                 return None if self._drafts else False
-            return (request.keyspace, request.collection) in self._replaced
+            return self._scans.knows(request)
         if isinstance(request, Read):
             return _address(request) in self._drafts
         if request.key.startswith(HIDDEN_KEY_MARK) and not request.collection:
@@ -290,15 +288,15 @@ class WriteBuffer:
     def _answer(self, request: Request, now_ms: int) -> Response:
         if isinstance(request, ScanRequest):
             settings: Any = self.session.host.node.topology.keyspace(request.keyspace)
-            return self._from_store(request, ScanResult(settings, (), (), 0, b""), now_ms)
-        draft = self._draft(address := _address(request))
+            return self._scans.page(request, settings, now_ms)
         if isinstance(request, Read):
-            return draft.read(request, now_ms)
+            return self._drafts[_address(request)].read(request, now_ms)
+        draft = self._draft(address := _address(request))
         response: Response
         if isinstance(request, Write):
             response, value = draft.write(request, now_ms), request.operation.value
             if not request.collection and type(request.operation) in OVERWRITES:
-                self._replaced.add((request.keyspace, request.key))
+                self._scans.note_replaced((request.keyspace, request.key))
         else:
             self.rely_on_latches()
             response, value = draft.decide(request, now_ms), request.request.value
@@ -309,27 +307,25 @@ class WriteBuffer:
         return response
 
     def _draft(self, address: Address) -> Draft:
+        """Return the draft of a record, in order to write or load it."""
+        host, (keyspace, collection, key) = self.session.host, address
         if (draft := self._drafts.get(address)) is None:
-            host, (keyspace, collection, key) = self.session.host, address
             self._since_ms = self._since_ms or host.wall_ms()
             draft = self._drafts[address] = Draft(host)
-            if collection:
-                if (members := self._members.get((keyspace, collection))) is None:
-                    members = self._members[keyspace, collection] = MemberDrafts()
-                members.add(key, draft)
+        if collection:
+            self._scans.note_change((keyspace, collection), key, draft)
         return draft
 
     def _for_store(self, request: Request) -> Request:
         if type(request) is ScanRequest and request.collection:
-            return for_store(request, self._members.get((request.keyspace, request.collection)))
+            return self._scans.for_store(request)
         return request
 
     def _from_store(self, request: Request, response: Response, now_ms: int) -> Response:
         if isinstance(request, ScanRequest):
             if not (request.collection and isinstance(response, ScanResult)):
                 return response
-            members = self._members.get((request.keyspace, request.collection))
-            return overlaid(request, response, members, now_ms)
+            return self._scans.overlaid(request, response, now_ms)
         if isinstance(response, GetResult):
             if self.is_run and response.value and amount_in(response.value) is not None:
                 self._numbers.add(_address(request))
@@ -339,20 +335,15 @@ class WriteBuffer:
 
     # ---- loading drafts --------------------------------------------------------------------
 
-    def changed_members(
-        self, keyspace: str, key: bytes, prefix: bytes
-    ) -> Steps[dict[bytes, Draft]]:
-        """Return the loaded drafts of the members whose entry keys begin with a prefix.
+    def load_members(self, keyspace: str, key: bytes, entries: list[bytes]) -> Steps[None]:
+        """Load the drafts of the members with these entry keys.
 
         Raises:
             CommandError: A read failed.
         """
-        members = self._members.get((keyspace, key), MemberDrafts()).by_entry
-        drafts = {entry: draft for entry, draft in members.items() if entry.startswith(prefix)}
-        reads = [Read(keyspace, x, key) for x, draft in drafts.items() if not draft.is_loaded]
-        for failure in (yield from self._load(reads)).values():
+        unloaded = [each for each in entries if not self._drafts[keyspace, key, each].is_loaded]
+        for failure in (yield from self._load([Read(keyspace, x, key) for x in unloaded])).values():
             raise error_of(failure)
-        return drafts
 
     def _load(self, requests: Sequence[Request]) -> Steps[dict[Address, Failure]]:
         """Load the drafts for some requests, and return the failures of the others."""
