@@ -278,6 +278,8 @@ class HeldLatches:
     """By keyspace and prefix, the keys that may be read here (kvnode.redis.values.matches)."""
     needs_majority: bool = False
     """Whether the latches must be at a majority of all replicas, whatever the keyspace says."""
+    lacks_majority: bool = False
+    """Whether one of them was granted by fewer replicas than it needs."""
     began_us: int = 0
     """When the wave began, by the monotonic clock."""
     silence_us: int = 0

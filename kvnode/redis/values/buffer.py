@@ -129,6 +129,8 @@ class WriteBuffer:
         """The work that follows the commit, such as messages."""
         self.loans: dict[tuple[str, bytes], Any] = {}
         """The lists that the command has borrowed (kvnode.redis.typed.lists.loans)."""
+        self.popped: dict[tuple[str, bytes], list[Any]] = {}
+        """The items that it has deleted from those in order to return them to its client."""
         self.on_end: list[Callable[[bool], Steps[None]]] = []
         """These run before `after_commit` or after a failure, and get which of the two it is."""
         self._message_bytes = 0

@@ -52,13 +52,15 @@ def in_stages(
     Writes with the same replicas stay together, unless two followers would wait for each other.
     """
     stages: list[dict[frozenset[int], list[Write]]] = [{}]
+    latest: dict[frozenset[int], dict[frozenset[int], list[Write]]] = {}
     for write in writes:
         replicas, stage = _replicas_of(session, write), stages[-1]
         if (write.keyspace, write.collection or write.key) not in followers:
-            stage = next((each for each in reversed(stages) if replicas in each), stage)
+            stage = latest.get(replicas, stage)
         elif stage.keys() - {replicas}:
             stages.append(stage := {replicas: stage.pop(replicas, [])})
         stage.setdefault(replicas, []).append(write)
+        latest[replicas] = stage
     return [[*chain(*stage.values())] for stage in stages]
 
 

@@ -107,7 +107,7 @@ def take_latches(
     if hold.lacks_majority and session.latches.needs_majority:
         release_latches(session)
         raise CommandError(_NO_MAJORITY, "NOREPLICAS")
-    session.latches.matches.update(hold.matches)
+    _note_granted(session, hold)
     session.begin_again()
 
 
@@ -133,7 +133,7 @@ def request_latches(session: Session, wanted: Wanted, timeout_ms: int) -> Steps[
     if not hold.is_granted:
         yield LatchWait(hold, timeout_ms)
     if hold.is_granted:
-        session.latches.matches.update(hold.matches)
+        _note_granted(session, hold)
     else:  # The latches stay among those that a new start takes.
         session.latches.names.difference_update(*wanted.values())
     return hold.is_granted
@@ -158,6 +158,11 @@ def _acquire(session: Session, wanted: Wanted, *, compares: bool) -> Hold | None
     return hold
 
 
+def _note_granted(session: Session, hold: Hold) -> None:
+    session.latches.matches.update(hold.matches)
+    session.latches.lacks_majority |= hold.lacks_majority
+
+
 def isolates(host: Host, name: str) -> bool:
     """Return whether a keyspace's commands take their latches at a majority of all replicas."""
     topology = host.node.replica.topology
@@ -170,7 +175,7 @@ def isolates(host: Host, name: str) -> bool:
 
 def has_majority(session: Session) -> bool:
     """Return whether all of the session's latches were granted by the replicas that they need."""
-    return not any(hold.lacks_majority for hold in session.latches.holds)
+    return not session.latches.lacks_majority
 
 
 def has_lost_latch(session: Session) -> bool:
@@ -208,6 +213,7 @@ def release_latches(session: Session) -> None:
     held.names.clear()
     held.lasts_until_us.clear()
     held.matches.clear()
+    held.lacks_majority = False
 
 
 def suspend_latches(session: Session) -> Wanted:

@@ -209,6 +209,16 @@ PATIENT = {"script_ms": 120_000, "timeout_ms": 60_000}
 """Limits that a loaded machine does not reach."""
 
 INCREMENT = "local n = (redis.call('get', KEYS[1]) or 0) + 1 redis.call('set', KEYS[1], n) return n"
+EACH_LINE = """
+    local replies = {}
+    for i, line in ipairs(ARGV) do
+        local words = {}
+        for word in line:gmatch('%S+') do words[#words + 1] = word end
+        replies[i] = redis.pcall(unpack(words))
+    end
+    return replies
+"""
+"""Runs each argument as a command, and returns the replies."""
 
 
 def fails(reply, *parts):

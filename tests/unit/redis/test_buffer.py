@@ -13,20 +13,10 @@ from kvnode.runtime.clock import now_us
 from kvproto.formats.conditional import Action
 from kvproto.formats.reserved import HIDDEN_KEY_MARK
 from tests.support.clients.resp import Error, packed
-from tests.unit.redis.builders import PATIENT, fails, lose_held_latches
+from tests.unit.redis.builders import EACH_LINE, PATIENT, fails, lose_held_latches
 from tests.unit.runtime.builders import until
 
 pytestmark = pytest.mark.site(**PATIENT)
-
-EACH_LINE = """
-    local replies = {}
-    for i, line in ipairs(ARGV) do
-        local words = {}
-        for word in line:gmatch('%S+') do words[#words + 1] = word end
-        replies[i] = redis.pcall(unpack(words))
-    end
-    return replies
-"""
 
 
 def record_steps(site, monkeypatch):

@@ -21,7 +21,7 @@ import math
 from collections import Counter
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -30,7 +30,6 @@ from kvnode.redis.protocol.replies import CommandError, Reply, WrongType
 from kvnode.redis.state.list_memory import ListMemory, Loan
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.homes import PROCEDURES, Procedure, StillCounting, call_home, home_procedure
-from kvnode.redis.typed.keys import Member
 from kvnode.redis.typed.lists.claims import resolve_claims
 from kvnode.redis.typed.lists.home import HomeList
 from kvnode.redis.values.buffer import WriteBuffer, buffer_of
@@ -51,8 +50,6 @@ class Borrowed:
     number: bytes
     """Identifies the loan."""
     memory: ListMemory
-    popped: list[Member] = field(default_factory=list)
-    """The items that the command has deleted in order to return them to its client."""
 
 
 def may_borrow(session: Session) -> bool:
@@ -123,7 +120,7 @@ def borrow_if_alone(session: Session, key: bytes, longer_than: int = -1) -> Step
     return (session.keyspace, key) in buffer.loans
 
 
-def borrow(session: Session, key: bytes) -> Steps[Borrowed]:
+def borrow(session: Session, key: bytes) -> Steps[None]:
     """Borrow a list, unless the command has done so. It must be one that `may_borrow`.
 
     Raises:
@@ -131,10 +128,8 @@ def borrow(session: Session, key: bytes) -> Steps[Borrowed]:
     """
     buffer = buffer_of(session)
     assert buffer is not None
-    if (name := (session.keyspace, key)) not in buffer.loans:
+    if (session.keyspace, key) not in buffer.loans:
         yield from _request_loan(session, key, buffer, [])
-    result: Borrowed = buffer.loans[name]
-    return result
 
 
 def _request_loan(

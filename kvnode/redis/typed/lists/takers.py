@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any
 
 from kvnode.core.typed_keys import KeyType
-from kvnode.redis.procedures.steps import Steps, as_node, write_all
+from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps, as_node, execute, sleep
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.list_entries import COMMAND_ID_BYTES, Claim, command_id, item_in
 from kvnode.redis.state.session import Host, Session, node_session
@@ -81,7 +81,8 @@ def move(session: Session, key: bytes, end: bytes, destination: bytes, to: bytes
 def pop_borrowed(session: Session, key: bytes, end: bytes, count: int) -> Steps[list[bytes]]:
     """Delete up to `count` items at one end of a list, in the command's buffer."""
     items = yield from _take_borrowed(session, key, end, count)
-    (yield from borrow(session, key)).popped += items
+    if items and (buffer := buffer_of(session)) is not None:
+        buffer.popped.setdefault((session.keyspace, key), []).extend(items)
     return [item_in(each.value) for each in items]
 
 
@@ -109,25 +110,24 @@ def _take_borrowed(session: Session, key: bytes, end: bytes, count: int) -> Step
 
 def claim_popped(session: Session) -> Steps[None]:
     """Buffer claims for a run's popped items, so that they return if its reply is lost."""
-    buffer, host = buffer_of(session), session.host
-    for (keyspace, name), borrowed in buffer.loans.items() if buffer else ():
-        if not borrowed.popped:
-            continue
+    buffer, host, count = buffer_of(session), session.host, 0
+    for (keyspace, name), items in buffer.popped.items() if buffer else ():
         key = TypedKey(replace(session, keyspace=keyspace), name, KeyType.LIST, writes=True)
-        writes, held = [], list[bytes]()
-        for item in borrowed.popped:
+        held: list[bytes] = []
+        for item in items:
             key.stamp_after(item.timestamp)
             claim = Claim(_command_id(session), item_in(item.value), item.timestamp)
-            writes.append(key.writing(item.name, claim.encoded(), key.stamp))
+            yield from execute(key.writing(item.name, claim.encoded(), key.stamp))
             held += item.name, b"%d" % key.stamp
-        yield from write_all(writes)
+            if not (count := count + 1) % REQUESTS_PER_STEP:
+                yield from sleep(0)  # A node that stalls loses its latches.
         yield from after_commit(session, _end_after_reply(session, (host, keyspace, name, held)))
 
 
 def confirm_popped(session: Session) -> None:
     """Let a run's pops so far stay if its reply is lost, because it may have stored the items."""
-    for borrowed in buffer.loans.values() if (buffer := buffer_of(session)) else ():
-        borrowed.popped.clear()
+    if (buffer := buffer_of(session)) is not None:
+        buffer.popped.clear()
 
 
 def _end_after_reply(session: Session, held: tuple[Host, str, bytes, list[bytes]]) -> Steps[None]:
