@@ -34,7 +34,7 @@ KEPT_BYTES_MAX = 16 << 20
 """A buffer forgets the stored members that its scans have returned once they need this much."""
 
 _ROW_BYTES = 320
-"""The memory of a kept member, apart from its name and value."""
+"""The memory of a known range, or of a kept member apart from its name and value."""
 _SIZE_BYTES = 2
 _NO_KEY = StorageKey(b"")
 
@@ -117,17 +117,19 @@ class MemberDrafts:
             return rest
         return scanned.known_part(rest) if (scanned := self.scanned_for(scan)) else None
 
-    def keep(self, scan: ScanRequest, page: ScanResult) -> None:
-        """Remember the page that the store has returned for the rest of a scan."""
+    def keep(self, scan: ScanRequest, page: ScanResult) -> int:
+        """Remember the store's page for the rest of a scan, and return the memory that it needs."""
         scanned = self.scanned = self.scanned_for(scan) or _ScannedMembers(scan)
         rest, rows = _rest_of(scan), zip(page.keys, page.rows, strict=True)
-        scanned.rows.update([(entry, row) for entry, row in rows if entry not in self.by_entry])
+        kept = {entry: row for entry, row in rows if entry not in self.by_entry}
+        scanned.rows.update(kept)
         if not page.cursor:
             scanned.add_known(rest)
         elif page.keys:
             scanned.add_known(rest.up_to(_behind(scan, page.keys[-1])))
         else:
             scanned.cursors[rest] = page.cursor
+        return _ROW_BYTES + sum([_ROW_BYTES + len(x) + len(row.value) for x, row in kept.items()])
 
     def page(self, scan: ScanRequest, settings: Keyspace, now_ms: int) -> ScanResult:
         """Return the next page of a scan, as far as its members are known."""
@@ -220,9 +222,8 @@ class DraftScans:
             self._kept_bytes = 0
             for each in self._members.values():
                 each.scanned = None
-        self._kept_bytes += sum([_ROW_BYTES + len(x.key) + len(x.value) for x in page.rows])
         if not drafts.is_replaced:
-            drafts.keep(scan, page)
+            self._kept_bytes += drafts.keep(scan, page)
         return drafts.page(scan, page.keyspace, now_ms)
 
 

@@ -25,14 +25,19 @@ def stage():
         yield TypedStage(nodes=4, cleanup_grace_ms=60_000)
 
 
-def call(stage, node, line):
-    """Run a command, in which K stands for the key."""
+def pipeline(stage, node, *lines):
+    """Run commands, in which K stands for the key, and return the last reply."""
     connection, replies = Connection(stage.world.hosts[node].redis), []
-    connection.send([([KEY if word == "K" else word for word in line.split()], replies.append)])
-    stage.until(lambda: replies)
+    commands = [[KEY if word == "K" else word for word in line.split()] for line in lines]
+    connection.send([(words, replies.append) for words in commands])
+    stage.until(lambda: len(replies) == len(lines))
     connection.hang_up()
-    assert not isinstance(replies[0], Exception), line
-    return replies[0]
+    assert not isinstance(replies[-1], Exception), lines
+    return replies[-1]
+
+
+def call(stage, node, line):
+    return pipeline(stage, node, line)
 
 
 def hits(stage, node):
@@ -117,6 +122,23 @@ def test_a_small_key_gets_no_summary(stage):
     for line in ("ZCARD K", "ZRANK K b", "ZRANGE K 900 901"):
         warm(stage, stage.nodes, line)
     assert not any(h.incarnation.background.summaries.size for h in stage.world.hosts.values())
+
+
+@pytest.mark.parametrize("place", [0, 3], ids=["at a replica", "at another node"])
+def test_a_transaction_that_changes_and_counts_a_key_does_not_scan_it_in_each_step(place):
+    with staging():
+        stage = TypedStage(nodes=4, isolates=True, cleanup_grace_ms=60_000)
+        node, lines, expected, scanned = stage.nodes[place], [], [], []
+        call(stage, node, f"ZADD K {PAIRS}")
+        for n in range(1, 21):
+            lines += [f"ZREM K {n}", f"ZADD K {MIDDLE}.{n:02} a{n} 0 b{n}", "ZCARD K"]
+            lines += [f"ZRANK K a{n}", f"ZRANGE K {MIDDLE + n + 1} {MIDDLE + n + 1}"]
+            expected += [1, 2, MANY + n, MIDDLE + n, [b"%d" % (MIDDLE + 1)]]
+        front = stage.world.hosts[node].redis
+        front.on_response = lambda _, response: scanned.extend(getattr(response, "rows", ()))
+        assert pipeline(stage, node, "MULTI", *lines, "EXEC") == expected
+        assert len(scanned) < 3 * MANY
+        assert hits(stage, node) < len(lines)
 
 
 def test_a_stale_replica_is_outvoted(stage):

@@ -12,6 +12,7 @@ import re
 
 import pytest
 
+from kvnode.core.requests.scan import page, slices
 from kvnode.core.writes.put import Delete
 from kvnode.redis.commands import sets
 from kvnode.redis.typed import summaries
@@ -26,8 +27,8 @@ from tests.unit.runtime.builders import until
 
 LIMITS = PATIENT | {"silence_ms": 60_000, "max_skew_ms": 600_000}
 """A loaded machine must not make a run start again, or store its buffer early."""
-SHORT, LONG = 30, 150
-GROWTH_MAX = 1.08
+FEW, SHORT, LONG = 10, 40, 160
+GROWTH_MAX = 1.15
 """A bisection takes a little longer in a longer run."""
 
 # "#" is the number of the step, "@" is half of that, and "%" visits all those numbers out of order.
@@ -118,7 +119,7 @@ def calls_in(profile: cProfile.Profile) -> int:
     return sum(each.callcount for each in entries if counted(each.code.co_filename))
 
 
-def work_per_step(run: str, loop: str, filled: str, steps: int) -> float:
+def work_of(run: str, loop: str, filled: str, steps: int) -> int:
     profile = cProfile.Profile()
 
     async def measure(site) -> None:
@@ -132,11 +133,13 @@ def work_per_step(run: str, loop: str, filled: str, steps: int) -> float:
         assert isinstance(replies, list) and not any(isinstance(x, Error) for x in replies), replies
 
     on_a_node(measure, **LIMITS)
-    return calls_in(profile) / steps
+    return calls_in(profile)
 
 
 def check_linear(run: str, loop: str, filled: str) -> None:
-    short, long = (work_per_step(run, loop, filled, steps) for steps in (SHORT, LONG))
+    """Compare the work of the late steps with that of the early ones."""
+    few, some, many = (work_of(run, loop, filled, steps) for steps in (FEW, SHORT, LONG))
+    short, long = (some - few) / (SHORT - FEW), (many - some) / (LONG - SHORT)
     print(f"\nWORK {run} {loop} [{filled}] {short:.0f} {long:.0f} x{long / short:.2f}")
     assert long <= GROWTH_MAX * short
 
@@ -173,6 +176,17 @@ def test_the_work_of_a_transaction_is_linear(loop, filled) -> None:
 )
 def test_the_work_of_other_runs_is_linear(run, loop) -> None:
     check_linear(run, loop, "")
+
+
+@pytest.mark.site(**LIMITS)
+async def test_a_scan_in_a_run_goes_on_behind_pages_that_hold_only_tombstones(site, monkeypatch):
+    monkeypatch.setattr(slices, "SLICE_OMITTED", 4)
+    monkeypatch.setattr(page, "PAGE_US", 0)
+    redis = site.connect()
+    await redis.pipeline(fill("sorted set", "k", 40), "ZREMRANGEBYSCORE k 1 37")
+    lines = ["ZADD k 20 n", "ZRANGE k 0 -1", "ZREM k m39", "ZREVRANGE k 0 -1"]
+    replies = (await redis.pipeline("MULTI", *lines, "EXEC"))[-1]
+    assert replies == [1, b"m0 n m38 m39".split(), 1, b"m38 n m0".split()]
 
 
 def test_ordering_the_writes_of_many_pushes_is_linear(monkeypatch) -> None:
