@@ -140,7 +140,6 @@ def check_linear(run: str, loop: str, filled: str) -> None:
     """Compare the work of the late steps with that of the early ones."""
     few, some, many = (work_of(run, loop, filled, steps) for steps in (FEW, SHORT, LONG))
     short, long = (some - few) / (SHORT - FEW), (many - some) / (LONG - SHORT)
-    print(f"\nWORK {run} {loop} [{filled}] {short:.0f} {long:.0f} x{long / short:.2f}")
     assert long <= GROWTH_MAX * short
 
 
@@ -181,7 +180,8 @@ def test_the_work_of_other_runs_is_linear(run, loop) -> None:
 @pytest.mark.site(**LIMITS)
 async def test_a_scan_in_a_run_goes_on_behind_pages_that_hold_only_tombstones(site, monkeypatch):
     monkeypatch.setattr(slices, "SLICE_OMITTED", 4)
-    monkeypatch.setattr(page, "PAGE_US", 0)
+    is_over = page.ScanPage.is_over
+    monkeypatch.setattr(page.ScanPage, "is_over", lambda it, now: it.has_moved or is_over(it, now))
     redis = site.connect()
     await redis.pipeline(fill("sorted set", "k", 40), "ZREMRANGEBYSCORE k 1 37")
     lines = ["ZADD k 20 n", "ZRANGE k 0 -1", "ZREM k m39", "ZREVRANGE k 0 -1"]
