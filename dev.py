@@ -53,13 +53,17 @@ that they suspect each other under the default settings.
 """
 PARALLEL = ("--numprocesses", str(WORKERS), "--dist", "loadfile", "--no-loadscope-reorder")
 """A file's tests stay on one worker, because they may share a cluster."""
+DURATIONS = ("--durations", "15")
+"""Each tier ends with a list of its slowest tests."""
+SPARE_WORKER = ("--numprocesses", str(WORKERS + 1), "-p", "tests.support.spare_worker")
+"""One more worker runs simulations while the clusters wait. The quick tier has too few clusters."""
 TIERS = {
     "--quick": ("-m", "not slow"),
-    "--slow": ("-m", "slow and not long"),
-    "--long": ("-m", "long"),
-    "--all": (),
+    "--slow": (*SPARE_WORKER, "-m", "slow and not long"),
+    "--long": (*SPARE_WORKER, "-m", "long"),
+    "--all": SPARE_WORKER,
 }
-"""The options of `dev.py test`, each with the pytest arguments that select its tests."""
+"""The options of `dev.py test`, each with its own pytest arguments."""
 OLD_DATA = ("-m", "", "tests/cluster/membership/test_old_data.py")
 """The pytest arguments that test the stored data of every release."""
 COMPILE_TESTS = ("bytecode", *PYTEST, "--collect-only", "-qqq", *TIERS["--quick"])
@@ -218,7 +222,7 @@ def test(args: list[str]) -> None:
             if not (ROOT / "tests/__pycache__").exists():
                 pool.submit(run_check, COMPILE_TESTS)  # The test run reports any error.
             check([])
-    become(*PYTEST, *((*PARALLEL, *TIERS[tier], *rest) if tier in TIERS else args))
+    become(*PYTEST, *((*PARALLEL, *DURATIONS, *TIERS[tier], *rest) if tier in TIERS else args))
 
 
 def prepare(args: list[str]) -> None:

@@ -171,14 +171,14 @@ def run_test_verb(
     ("args", "checks", "selection"),
     [
         ((), len(dev.CHECKS), ("-m", "not slow")),
-        (("--slow",), 0, ("-m", "slow and not long")),
-        (("--long",), 0, ("-m", "long")),
-        (("--all", "--shuffle"), len(dev.CHECKS), ("--shuffle",)),
+        (("--slow",), 0, (*dev.SPARE_WORKER, "-m", "slow and not long")),
+        (("--long",), 0, (*dev.SPARE_WORKER, "-m", "long")),
+        (("--all", "--shuffle"), len(dev.CHECKS), (*dev.SPARE_WORKER, "--shuffle")),
     ],
 )
 def test_a_tier_runs_its_checks_and_its_tests(ending, monkeypatch, capfd, args, checks, selection):
     ending("")
-    command = (*dev.PYTEST, *dev.PARALLEL, *selection)
+    command = (*dev.PYTEST, *dev.PARALLEL, *dev.DURATIONS, *selection)
     assert run_test_verb(monkeypatch, capfd, *args) == (checks, [command])
 
 
