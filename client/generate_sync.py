@@ -56,7 +56,6 @@ SOURCES = (
     "_api/tables/async_table.py",
     "_api/tables/async_writes.py",
     "_calls/async_connection_base.py",
-    "_calls/async_emptied_keys.py",
     "_calls/async_feed_reader.py",
     "_calls/async_one_pass.py",
     "_calls/async_scan_iterators.py",

@@ -44,6 +44,7 @@ from kvnode.redis.cluster.keyspaces import KeyspaceChanges
 from kvnode.redis.cluster.neighbours import LinkedNeighbours
 from kvnode.redis.server.metrics import RedisMetrics
 from kvnode.redis.server.service import RedisService
+from kvnode.redis.typed.emptied_keys import is_emptied
 from kvnode.runtime.access.gate import watch
 from kvnode.runtime.admin.convergence import Metric
 from kvnode.runtime.admin.diagnosis import Diagnosis
@@ -313,6 +314,7 @@ class Server:
             request_topology=self._links.beat,
             check_pause=self._watchdog.check,
             serve_commands=lambda stream: self._redis.grpc.serve(stream),  # noqa: PLW0108
+            is_emptied=lambda keyspace, key: is_emptied(self._redis.host, keyspace, key),
             forwarder=Forwarder(
                 CLIENTS,
                 why_sick=lambda: BLOCKED if self._pump.is_blocked else self.node.why_clock_is_off,

@@ -18,15 +18,12 @@ from kvclient._base.key_names import Name
 from kvclient._base.ttl import TTL
 from kvclient._calls import conditions, validation
 from kvclient._calls.async_connection import AsyncConnection
-from kvclient._calls.async_connection_base import LEAST_S
-from kvclient._calls.async_emptied_keys import retire_if_empty
 from kvclient._calls.keyspace_view import KeyspaceView
 from kvclient._calls.validation import Key, Value
 from kvclient._routing.conditional import ConditionalOperation
-from kvclient.errors import Unavailable, Uncertain, WrongType
+from kvclient.errors import Unavailable, Uncertain
 from kvclient.results import Latest
 from kvproto.formats.conditional import Action
-from kvproto.process.real_time import monotonic
 
 
 class AsyncConditional(KeyspaceView[AsyncConnection]):
@@ -147,7 +144,7 @@ class AsyncConditional(KeyspaceView[AsyncConnection]):
             KVError: The read failed. The error is never `Uncertain`.
         """
         operation = conditions.read(self._name, self._full_name(key))
-        operation = await self._decide(operation, timeout)
+        await self._connection.finish(operation, timeout, self._session, as_stored=True)
         return conditions.latest_of(operation)
 
     async def next_number(self, key: Key, *, timeout: float | None = None) -> int:
@@ -227,23 +224,6 @@ class AsyncConditional(KeyspaceView[AsyncConnection]):
     def _full_name(self, key: Key) -> Name:
         return validation.full_name(key, collection=self._collection)
 
-    async def _decide(
-        self, operation: ConditionalOperation, timeout: float | None
-    ) -> ConditionalOperation:
-        """Run an operation and return it, or its repetition if it met an emptied typed key."""
-        connection = self._connection
-        until = monotonic() + validation.timeout_seconds(timeout, connection.timeout_s)
-        await connection.finish(operation, timeout, self._session, as_stored=True)
-        if isinstance(operation.error, WrongType) and await retire_if_empty(
-            connection, self._name, operation.key, max(LEAST_S, until - monotonic())
-        ):
-            operation = ConditionalOperation(
-                self._name, operation.key, operation.request, expires_at_ms=operation.expires_at_ms
-            )
-            left_s = max(LEAST_S, until - monotonic())
-            await connection.finish(operation, left_s, self._session, as_stored=True)
-        return operation
-
     async def _write_conditionally(
         self,
         operation: ConditionalOperation,
@@ -252,7 +232,7 @@ class AsyncConditional(KeyspaceView[AsyncConnection]):
     ) -> int:
         """Run a conditional write and convert its result. An Uncertain error can be resolved."""
         try:
-            operation = await self._decide(operation, timeout)
+            await self._connection.finish(operation, timeout, self._session, as_stored=True)
         except Unavailable as error:  # A forked child could not connect.
             if not operation.may_have_applied:
                 raise

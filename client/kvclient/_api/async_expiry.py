@@ -27,7 +27,7 @@ from kvclient.errors import KVError, Uncertain, WrongType
 from kvproto.formats.expiry import stored_expiry
 from kvproto.process.real_time import monotonic
 
-_NOTHING_THERE = b"0"
+_NOTHING_THERE, _TYPED_KEY = b"0", b"1"
 
 
 class AsyncExpiry(KeyspaceView[AsyncConnection]):
@@ -64,12 +64,19 @@ class AsyncExpiry(KeyspaceView[AsyncConnection]):
             self._name, key, w, consistency=consistency, ttl=ttl, collection=self._collection
         )
         connection = self._connection
+        ends_at = monotonic() + validation.timeout_seconds(timeout, connection.timeout_s)
         if ttl is None and not has_default_ttl(self._name, connection.cluster):
-            ends_at = monotonic() + validation.timeout_seconds(timeout, connection.timeout_s)
             check = partial(require_default_ttl, self._name, "touch has no TTL to set")
             await connection.call(check, timeout, name="touch")
             timeout = max(LEAST_S, ends_at - monotonic())
-        return await connection.finish_steps(self._touched(operation), timeout, self._session)
+        is_found = await connection.finish_steps(self._touched(operation), timeout, self._session)
+        if operation.shown != _TYPED_KEY:
+            return is_found
+        # A typed key without members is absent, and must not pass the TTL on to the next key.
+        (length,) = await connection.retire_if_empty(
+            [operation], max(LEAST_S, ends_at - monotonic())
+        )
+        return length != 0 or 0 < operation.expires_ms <= connection.wall_ms()
 
     def _touched(self, touch: Operation) -> Steps[bool]:
         connection, ttl = self._connection, touch.ttl_ms

@@ -41,7 +41,6 @@ from kvclient._base.key_names import Name, describe
 from kvclient._base.randomness import RANDOM
 from kvclient._calls import call_hook, conditions, validation
 from kvclient._calls.async_connection import AsyncConnection
-from kvclient._calls.async_emptied_keys import retire_if_empty
 from kvclient._calls.call_hook import CallKind, LeaseCall
 from kvclient._calls.cleanups import INTERRUPTIONS
 from kvclient._calls.lock_state import WAITERS_MAX, LockState
@@ -57,7 +56,6 @@ from kvclient.errors import (
     Timeout,
     Unavailable,
     Uncertain,
-    WrongType,
 )
 from kvproto.formats.conditional import Action
 from kvproto.policy.backoff import backoff
@@ -249,16 +247,7 @@ class AsyncLease(AsyncBlockAdvice):
 
     async def _acquire(self) -> None:
         try:
-            try:
-                await (self._take_over(self._ticket) if self._ticket else self._wait_for_lock())
-            except WrongType:
-                if self._ticket:
-                    raise
-                if not await retire_if_empty(
-                    self._connection, self._keyspace, self._name, self._timeout_s
-                ):
-                    raise
-                await self._wait_for_lock()
+            await (self._take_over(self._ticket) if self._ticket else self._wait_for_lock())
         except INTERRUPTIONS:
             if self._taking is not None or self._waiter:
                 await self._connection.cleanups.run(partial(self._abandon, self._taking))

@@ -19,15 +19,12 @@ from kvclient._base.key_names import Name
 from kvclient._base.ttl import TTL
 from kvclient._calls import conditions, validation
 from kvclient._calls.connection import Connection
-from kvclient._calls.connection_base import LEAST_S
-from kvclient._calls.emptied_keys import retire_if_empty
 from kvclient._calls.keyspace_view import KeyspaceView
 from kvclient._calls.validation import Key, Value
 from kvclient._routing.conditional import ConditionalOperation
-from kvclient.errors import Unavailable, Uncertain, WrongType
+from kvclient.errors import Unavailable, Uncertain
 from kvclient.results import Latest
 from kvproto.formats.conditional import Action
-from kvproto.process.real_time import monotonic
 
 
 class Conditional(KeyspaceView[Connection]):
@@ -148,7 +145,7 @@ class Conditional(KeyspaceView[Connection]):
             KVError: The read failed. The error is never `Uncertain`.
         """
         operation = conditions.read(self._name, self._full_name(key))
-        operation = self._decide(operation, timeout)
+        self._connection.finish(operation, timeout, self._session, as_stored=True)
         return conditions.latest_of(operation)
 
     def next_number(self, key: Key, *, timeout: float | None = None) -> int:
@@ -228,23 +225,6 @@ class Conditional(KeyspaceView[Connection]):
     def _full_name(self, key: Key) -> Name:
         return validation.full_name(key, collection=self._collection)
 
-    def _decide(
-        self, operation: ConditionalOperation, timeout: float | None
-    ) -> ConditionalOperation:
-        """Run an operation and return it, or its repetition if it met an emptied typed key."""
-        connection = self._connection
-        until = monotonic() + validation.timeout_seconds(timeout, connection.timeout_s)
-        connection.finish(operation, timeout, self._session, as_stored=True)
-        if isinstance(operation.error, WrongType) and retire_if_empty(
-            connection, self._name, operation.key, max(LEAST_S, until - monotonic())
-        ):
-            operation = ConditionalOperation(
-                self._name, operation.key, operation.request, expires_at_ms=operation.expires_at_ms
-            )
-            left_s = max(LEAST_S, until - monotonic())
-            connection.finish(operation, left_s, self._session, as_stored=True)
-        return operation
-
     def _write_conditionally(
         self,
         operation: ConditionalOperation,
@@ -253,7 +233,7 @@ class Conditional(KeyspaceView[Connection]):
     ) -> int:
         """Run a conditional write and convert its result. An Uncertain error can be resolved."""
         try:
-            operation = self._decide(operation, timeout)
+            self._connection.finish(operation, timeout, self._session, as_stored=True)
         except Unavailable as error:  # A forked child could not connect.
             if not operation.may_have_applied:
                 raise

@@ -28,7 +28,7 @@ from kvclient.errors import KVError, Uncertain, WrongType
 from kvproto.formats.expiry import stored_expiry
 from kvproto.process.real_time import monotonic
 
-_NOTHING_THERE = b"0"
+_NOTHING_THERE, _TYPED_KEY = b"0", b"1"
 
 
 class Expiry(KeyspaceView[Connection]):
@@ -65,12 +65,17 @@ class Expiry(KeyspaceView[Connection]):
             self._name, key, w, consistency=consistency, ttl=ttl, collection=self._collection
         )
         connection = self._connection
+        ends_at = monotonic() + validation.timeout_seconds(timeout, connection.timeout_s)
         if ttl is None and not has_default_ttl(self._name, connection.cluster):
-            ends_at = monotonic() + validation.timeout_seconds(timeout, connection.timeout_s)
             check = partial(require_default_ttl, self._name, "touch has no TTL to set")
             connection.call(check, timeout, name="touch")
             timeout = max(LEAST_S, ends_at - monotonic())
-        return connection.finish_steps(self._touched(operation), timeout, self._session)
+        is_found = connection.finish_steps(self._touched(operation), timeout, self._session)
+        if operation.shown != _TYPED_KEY:
+            return is_found
+        # A typed key without members is absent, and must not pass the TTL on to the next key.
+        (length,) = connection.retire_if_empty([operation], max(LEAST_S, ends_at - monotonic()))
+        return length != 0 or 0 < operation.expires_ms <= connection.wall_ms()
 
     def _touched(self, touch: Operation) -> Steps[bool]:
         connection, ttl = self._connection, touch.ttl_ms

@@ -45,7 +45,6 @@ from kvclient._calls import call_hook, conditions, validation
 from kvclient._calls.call_hook import CallKind, LeaseCall
 from kvclient._calls.cleanups import INTERRUPTIONS
 from kvclient._calls.connection import Connection
-from kvclient._calls.emptied_keys import retire_if_empty
 from kvclient._calls.lock_state import WAITERS_MAX, LockState
 from kvclient._routing.conditional import ConditionalOperation
 from kvclient._sessions.session import Session
@@ -59,7 +58,6 @@ from kvclient.errors import (
     Timeout,
     Unavailable,
     Uncertain,
-    WrongType,
 )
 from kvproto.formats.conditional import Action
 from kvproto.policy.backoff import backoff
@@ -251,16 +249,7 @@ class Lease(BlockAdvice):
 
     def _acquire(self) -> None:
         try:
-            try:
-                (self._take_over(self._ticket) if self._ticket else self._wait_for_lock())
-            except WrongType:
-                if self._ticket:
-                    raise
-                if not retire_if_empty(
-                    self._connection, self._keyspace, self._name, self._timeout_s
-                ):
-                    raise
-                self._wait_for_lock()
+            (self._take_over(self._ticket) if self._ticket else self._wait_for_lock())
         except INTERRUPTIONS:
             if self._taking is not None or self._waiter:
                 self._connection.cleanups.run(partial(self._abandon, self._taking))

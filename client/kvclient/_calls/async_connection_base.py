@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 from kvclient._base.background import async_sleep
 from kvclient._base.forks import ForkAware
 from kvclient._base.key_names import Name
-from kvclient._calls import call_hook, large_values, responses, validation
+from kvclient._calls import call_hook, emptied_keys, large_values, responses, validation
 from kvclient._calls.batches import BatchPart, parts_of
 from kvclient._calls.call_hook import AsyncHook, CallKind, OperationsCall, WorkCall
 from kvclient._calls.pipeline import Pipeline
@@ -24,7 +24,7 @@ from kvclient._routing.router import Topology
 from kvclient._sessions.session import Session
 from kvclient._transport.cluster_connection import ClusterConnection
 from kvclient.bounds import Bounds
-from kvclient.errors import Unavailable, Uncertain
+from kvclient.errors import KVError, Unavailable, Uncertain
 from kvclient.results import WriteResult
 from kvproto import kv_pb2 as pb
 from kvproto.transport.tls import TLS
@@ -151,8 +151,33 @@ class AsyncConnectionBase(ForkAware, ABC):
         else:
             call = call_hook.of_operations(self, [operation], timeout, session)
             await hook(call, self._submit_only)
+        if operation.error is not None:
+            await self._repeat_if_emptied([operation], timeout, session)
         if not (as_stored or operation.is_put) and large_values.is_marked(operation):
             await self.fill([operation], timeout)
+
+    async def _repeat_if_emptied(
+        self, operations: Sequence[Operation], timeout: float | None, session: Session | None
+    ) -> None:
+        """Repeat the operations that have failed for the type of a key without members."""
+        if refused := emptied_keys.have_met_types(operations):
+            replies = await self.retire_if_empty(refused, self._left_s(refused[0], timeout))
+            left_s = self._left_s(refused[0], timeout)
+            if repeats := emptied_keys.to_repeat(refused, replies):
+                await self.finish_all_stored(repeats, left_s, session)
+
+    async def retire_if_empty(
+        self, operations: Sequence[Operation], timeout: float | None
+    ) -> list[Any]:
+        """Run `emptied_keys.retiring`, and return the reply or the error for each operation."""
+        try:
+            return await self.run_pipeline(emptied_keys.retiring(operations), timeout)
+        except KVError as error:
+            return [error for _ in operations]
+
+    def _left_s(self, operation: Operation, timeout: float | None) -> float | None:
+        """Return what a finished operation has left of its call's timeout, if the call has one."""
+        return None if timeout is None else max(LEAST_S, operation.deadline - self._loop_time())
 
     async def _submit_only(self, call: OperationsCall) -> None:
         await self._submit(call.operations[0], call.timeout, call.session)
@@ -317,6 +342,7 @@ class AsyncConnectionBase(ForkAware, ABC):
         """
         parts = large_values.prepared(parts_of(operations, self.bounds))
         async for part in self._finish_parts(parts, timeout, session):
+            await self._repeat_if_emptied(part.operations, timeout, session)
             if any(map(large_values.is_marked, part.operations)):
                 await self.fill(part.operations, timeout)
             yield part
@@ -328,11 +354,7 @@ class AsyncConnectionBase(ForkAware, ABC):
         replaces it.
         """
         for gets in large_values.fill(operations, self.topology, self.bounds):
-            left_s = None
-            if timeout is not None:
-                left_s = operations[0].deadline - self._loop_time()
-                left_s = max(LEAST_S, left_s)
-            await self.finish_all_stored(gets, left_s, None)
+            await self.finish_all_stored(gets, self._left_s(operations[0], timeout), None)
 
     async def stream_pieces(
         self, steps: Iterable[large_values.Step], timeout: float | None

@@ -12,7 +12,7 @@ from typing import Any, TypeAlias
 from kvclient._base.background import sleep
 from kvclient._base.forks import ForkAware
 from kvclient._base.key_names import Name
-from kvclient._calls import call_hook, large_values, responses, validation
+from kvclient._calls import call_hook, emptied_keys, large_values, responses, validation
 from kvclient._calls.batches import BatchPart, parts_of
 from kvclient._calls.call_hook import CallKind, Hook, OperationsCall, WorkCall
 from kvclient._calls.pipeline import Pipeline
@@ -25,7 +25,7 @@ from kvclient._routing.router import Topology
 from kvclient._sessions.session import Session
 from kvclient._transport.cluster_connection import ClusterConnection
 from kvclient.bounds import Bounds
-from kvclient.errors import Unavailable, Uncertain
+from kvclient.errors import KVError, Unavailable, Uncertain
 from kvclient.results import WriteResult
 from kvproto import kv_pb2 as pb
 from kvproto.transport.tls import TLS
@@ -150,8 +150,31 @@ class ConnectionBase(ForkAware, ABC):
         else:
             call = call_hook.of_operations(self, [operation], timeout, session)
             hook(call, self._submit_only)
+        if operation.error is not None:
+            self._repeat_if_emptied([operation], timeout, session)
         if not (as_stored or operation.is_put) and large_values.is_marked(operation):
             self.fill([operation], timeout)
+
+    def _repeat_if_emptied(
+        self, operations: Sequence[Operation], timeout: float | None, session: Session | None
+    ) -> None:
+        """Repeat the operations that have failed for the type of a key without members."""
+        if refused := emptied_keys.have_met_types(operations):
+            replies = self.retire_if_empty(refused, self._left_s(refused[0], timeout))
+            left_s = self._left_s(refused[0], timeout)
+            if repeats := emptied_keys.to_repeat(refused, replies):
+                self.finish_all_stored(repeats, left_s, session)
+
+    def retire_if_empty(self, operations: Sequence[Operation], timeout: float | None) -> list[Any]:
+        """Run `emptied_keys.retiring`, and return the reply or the error for each operation."""
+        try:
+            return self.run_pipeline(emptied_keys.retiring(operations), timeout)
+        except KVError as error:
+            return [error for _ in operations]
+
+    def _left_s(self, operation: Operation, timeout: float | None) -> float | None:
+        """Return what a finished operation has left of its call's timeout, if the call has one."""
+        return None if timeout is None else max(LEAST_S, operation.deadline - self._loop_time())
 
     def _submit_only(self, call: OperationsCall) -> None:
         self._submit(call.operations[0], call.timeout, call.session)
@@ -314,6 +337,7 @@ class ConnectionBase(ForkAware, ABC):
         """
         parts = large_values.prepared(parts_of(operations, self.bounds))
         for part in self._finish_parts(parts, timeout, session):
+            self._repeat_if_emptied(part.operations, timeout, session)
             if any(map(large_values.is_marked, part.operations)):
                 self.fill(part.operations, timeout)
             yield part
@@ -325,11 +349,7 @@ class ConnectionBase(ForkAware, ABC):
         replaces it.
         """
         for gets in large_values.fill(operations, self.topology, self.bounds):
-            left_s = None
-            if timeout is not None:
-                left_s = operations[0].deadline - self._loop_time()
-                left_s = max(LEAST_S, left_s)
-            self.finish_all_stored(gets, left_s, None)
+            self.finish_all_stored(gets, self._left_s(operations[0], timeout), None)
 
     def stream_pieces(
         self, steps: Iterable[large_values.Step], timeout: float | None

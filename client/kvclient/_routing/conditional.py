@@ -92,6 +92,11 @@ class ConditionalOperation(Operation):
         again.tries, again.may_have_applied = 1, True
         return again
 
+    def reset(self) -> None:
+        """Return an operation that has been refused to its state before it was sent."""
+        super().reset()
+        self._doubtful = ()
+
     def set_ttl(self, wall_ms: int) -> None:
         """Convert an absolute expiry time to the TTL that the request carries."""
         if self.expires_at_ms:

@@ -202,6 +202,13 @@ class Operation:
         again.tries, again.may_have_applied = 1, True
         return again
 
+    def reset(self) -> None:
+        """Return a get or an increment that has been refused to its state before it was sent."""
+        Operation.__init__(
+            self, self.keyspace, self.key, self.kind, value=self.value, quorum=self.quorum,
+            consistency=self.consistency, flags=self.flags, ttl_ms=self.ttl_ms,
+        )  # fmt: skip
+
     def restart_write(self, write_id: bytes, timestamp: int) -> None:
         """Turn this into a new write of the same value, with the previous response's context."""
         self.write_id = mergeable_id(write_id) if self.kind.is_mergeable else write_id

@@ -57,7 +57,7 @@ from kvnode.runtime.clients.request_codec import (
     decode_puts,
 )
 from kvnode.runtime.clients.stream_pairs import StreamPairs
-from kvnode.runtime.clients.unary import Context, UnaryCalls, parse
+from kvnode.runtime.clients.unary import Context, IsEmptied, UnaryCalls, parse
 from kvnode.runtime.clients.validation import InvalidOperation, Validator, retryable
 from kvnode.runtime.clock import Timer
 from kvnode.runtime.duplex import converse
@@ -101,6 +101,7 @@ class ClientService:
         check_pause: CheckPause = never_paused,
         forwarder: Forwarder | None = None,
         serve_commands: StreamMethod | None = None,
+        is_emptied: IsEmptied | None = None,
     ) -> None:
         """Create the service.
 
@@ -109,8 +110,9 @@ class ClientService:
         client knows a newer one. `check_pause` is called before each frame is read, and calls
         `end_streams` if the process has been paused. `forwarder` passes the calls of stock gRPC
         clients to a peer while this node is sick. `serve_commands` serves the streams of Redis
-        commands.
+        commands. `is_emptied` lets the unary calls treat a typed key without members as absent.
         """
+        self.is_emptied = is_emptied
         self._why_isolated = why_isolated
         self._request_topology = request_topology
         self._check_pause = check_pause

@@ -13,7 +13,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Protocol
 
@@ -25,7 +25,7 @@ from kvnode.core.settings import Limits
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.operation import Operation
 from kvnode.core.writes.put import Delete, Put
-from kvnode.core.writes.touch import Touch
+from kvnode.core.writes.touch import NO_SUCH_KEY, TYPED_KEY, Touch
 from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.batches import first_failure
 from kvnode.runtime.clients.codec import STATUSES, encode_detail
@@ -49,6 +49,7 @@ from kvnode.runtime.clients.requests import (
     Read,
     Request,
     Response,
+    ScanRequest,
     ScanResult,
     UnresolvedWrite,
     Write,
@@ -61,6 +62,7 @@ from kvnode.runtime.grpc_wire import UnaryMethod, parsed
 from kvnode.runtime.tracing import trace_of
 from kvproto import kv_pb2
 from kvproto.formats.conditional import Action, Verdict
+from kvproto.formats.reasons import Reason
 
 Context = Any  # grpc.aio.ServicerContext, whose stubs do not allow raw bytes
 
@@ -72,6 +74,10 @@ before the deadline, because only its trailer has the write id that resolves it.
 """
 _WAIT_SHARE = 0.9
 """The share of its caller's time for which a call of the change feed may wait."""
+
+
+IsEmptied = Callable[[str, bytes], Awaitable[bool]]
+"""Retires a keyspace's typed key if it has no members, and returns whether it has no type now."""
 
 
 class CallFailed(Exception):
@@ -87,6 +93,7 @@ class CallHost(Protocol):
 
     feeds: FeedService
     forwarder: Forwarder
+    is_emptied: IsEmptied | None
 
     def kept(self, result: Result, context: Context) -> Result:
         """Return the result to send. It counts against the memory budget until the call ends."""
@@ -258,11 +265,13 @@ class UnaryCalls:
         return response.SerializeToString()
 
     async def _touch(self, data: bytes, context: Context) -> bytes:
-        request = await parsed(kv_pb2.TouchRequest, data, context)
+        request, began_ms = await parsed(kv_pb2.TouchRequest, data, context), wall_ms()
         result = await self._write(_write_of(request, Touch(0), ttl_ms=request.ttl_ms), context)
-        response = kv_pb2.TouchResponse(
-            found=result.number != b"0", acked_by=self._acked_by(result)
-        )
+        is_found = result.number != NO_SUCH_KEY.number
+        if result.number == TYPED_KEY and await self._is_emptied(request.keyspace, request.key):
+            # The key may also be gone because of this TTL.
+            is_found = 0 < request.ttl_ms <= wall_ms() - began_ms
+        response = kv_pb2.TouchResponse(found=is_found, acked_by=self._acked_by(result))
         return response.SerializeToString()
 
     async def _conditional(self, data: bytes, context: Context) -> bytes:
@@ -327,9 +336,21 @@ class UnaryCalls:
     ) -> list[Response]:
         """Run the requests of a call. Raise CallFailed if any of them fails."""
         results = await self._results(requests, context, time_share=time_share)
-        if (failure := first_failure(results)) is not None:
+        failure = first_failure(results)
+        if failure and failure.reason is Reason.WRONG_TYPE and len(requests) == 1:
+            (request,) = requests
+            assert not isinstance(request, ScanRequest)
+            if await self._is_emptied(request.keyspace, request.key):
+                results = await self._results(requests, context, time_share=time_share)
+                failure = first_failure(results)
+        if failure is not None:
             raise CallFailed(failure)
         return results
+
+    async def _is_emptied(self, keyspace: str, key: bytes) -> bool:
+        """Return whether a key that a call has found to have a type is absent after all."""
+        is_emptied = self._host.is_emptied
+        return is_emptied is not None and await is_emptied(keyspace or "default", key)
 
     async def _results(
         self, requests: Sequence[Request], context: Context, *, time_share: float = 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import kvclient
@@ -122,6 +123,32 @@ class TypedRemove(TypedWrite):
             items = list(had)[: self.count]
             command, changes = ("LPOP", key, self.count), dict.fromkeys(items)
             self.change(world, node, command, changes, reply=items or None, is_idempotent=False)
+
+
+@step(per_round=3, is_interleaved=True)
+class TypedEmpty(TypedWrite):
+    """Removes all members of a key. A get of the Python client must then find it absent."""
+
+    @classmethod
+    def draw(cls, rng, layout):
+        return cls(**draw_typed_key(rng, layout, KEYS[:-1]))
+
+    def run_on(self, world, node):
+        key, had, model = self.key_bytes, self.known(world).contents, world.model
+        if not had or not self.may_decide(world):
+            return
+        is_list = self.type == "list"
+        command = ("LPOP", key, len(had)) if is_list else (_REMOVALS[self.type], key, *had)
+        self.change(world, node, command, dict.fromkeys(had), is_idempotent=not is_list)
+
+        def is_absent(db, timeout):
+            with suppress(kvclient.WrongType):
+                return db.get(key, timeout=timeout) is None
+            return False
+
+        is_gone, attempt = world.caller.read("a", self.place, is_absent)
+        if not is_gone and self.known(world).as_of(model.sure_until(self.keyspace, attempt)) == {}:
+            raise Failure("wrong value", f"{key!r} has no members, but a get finds it")
 
 
 class _ThroughAllNodes:

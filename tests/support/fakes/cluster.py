@@ -74,6 +74,7 @@ class Refuse:
     outcome: int = pb.NOT_APPLIED
     message: str = "refused by the script"
     retry_after_ms: int = 0
+    reason: str = ""
 
 
 @dataclass(frozen=True)
@@ -360,6 +361,7 @@ class FakeNode(grpc.GenericRpcHandler):
                     outcome=action.outcome,
                     message=action.message,
                     retry_after_ms=action.retry_after_ms,
+                    reason=action.reason,
                 )
             case Newer():
                 self._acknowledge(response.puts, row, action.hlc)
