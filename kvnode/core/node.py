@@ -190,7 +190,7 @@ class Node:
         self.coordinator = Coordinator(
             self.replica, self.fallback, limits, cluster_key=cluster_key, first_id=first_id,
             acceptor=self.acceptor, enable_conditional=switch.enable,
-            scans=Scans(scan, self._on_page_request),
+            scans=Scans(scan, self._on_page_request), levels=self.peer_levels,
         )  # fmt: skip
         own_copy = OwnCopy(self.replica, self.coordinator.direct)
         self.latches = Latches(number, lambda: self.replica.topology, own_copy)

@@ -1654,6 +1654,7 @@ class Puts(_message.Message):
     GENERATION_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     CLOCK_MS_FIELD_NUMBER: _builtins.int
+    KEEP_EXPIRY_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def id(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -1706,6 +1707,12 @@ class Puts(_message.Message):
         node's time differs, it corrects the expiry. 0 keeps the expiry.
         """
 
+    @_builtins.property
+    def keep_expiry(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Not a column: the ids of the puts that keep the expiry of their key's value. The coordinator reads it from r
+        replicas. `expires_ms` applies if it finds no value, and on nodes before 0.10.0, which ignore this field.
+        """
+
     def __init__(
         self,
         *,
@@ -1724,10 +1731,11 @@ class Puts(_message.Message):
         generation: _abc.Iterable[_builtins.int] | None = ...,
         consistency: _abc.Iterable[_builtins.str] | None = ...,
         clock_ms: _abc.Iterable[_builtins.int] | None = ...,
+        keep_expiry: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "collection", b"collection", "consistency", b"consistency", "context", b"context", "expires_ms", b"expires_ms", "flags", b"flags", "generation", b"generation", "id", b"id", "key", b"key", "keyspace", b"keyspace", "timeout_ms", b"timeout_ms", "timestamp", b"timestamp", "value", b"value", "w", b"w", "write_id", b"write_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "collection", b"collection", "consistency", b"consistency", "context", b"context", "expires_ms", b"expires_ms", "flags", b"flags", "generation", b"generation", "id", b"id", "keep_expiry", b"keep_expiry", "key", b"key", "keyspace", b"keyspace", "timeout_ms", b"timeout_ms", "timestamp", b"timestamp", "value", b"value", "w", b"w", "write_id", b"write_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -218,8 +218,7 @@ class AsyncKeys(AsyncCaching, AsyncModifying, AsyncCounters, AsyncExpiry, AsyncI
             ttl: Seconds or a timedelta until the value expires, `math.inf` for no expiry, or an
                 `ExpiresAt`. Defaults to the keyspace's TTL, if any.
             keep_ttl: Keep the key's current expiry time, or its lack of one; `ttl` then applies
-                only if the key is absent. The expiry is read first and is not locked, so a TTL that
-                another client sets between the read and the write can be overwritten.
+                only if the key is absent. The call reads the key first, so it needs the read right.
             context: From an earlier `get_record`. The write then replaces only the versions that
                 the read returned; concurrent writes remain as siblings. This is not
                 compare-and-set.
@@ -335,7 +334,7 @@ class AsyncKeys(AsyncCaching, AsyncModifying, AsyncCounters, AsyncExpiry, AsyncI
                 one node has, or None, and the result may lack other changes.
             ttl: A new TTL, as for `put`. With None, the key keeps its expiry, and a new key gets
                 the keyspace's default TTL. A merge of concurrent values keeps their latest expiry.
-                A `touch` between the read and the write is overwritten.
+                A `touch` that comes while `change` runs stays in effect.
             keep_ttl: Apply `ttl` only if the key is absent.
             consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole call. A client's updates of one key take turns, and by

@@ -77,7 +77,7 @@ _FULL = (
 
 
 def put_keeping_ttl(put: Operation) -> Steps[None]:
-    """Yield a read of the key's expiry time, and then `put` with that time.
+    """Yield a read of the key's expiry time, and then a `put` that keeps it.
 
     If the key is absent, `put` is left with the TTL that it has. Values stay in their stored form,
     so that the parts of a large value are not fetched only to be replaced.
@@ -89,9 +89,17 @@ def put_keeping_ttl(put: Operation) -> Steps[None]:
     responses.require_answer(read)
     if read.value is not None:
         winner = next(one for one in read.detail.siblings if one.won)
-        put.ttl_ms = exact_expiry(stored_expiry(winner.expires_ms))
+        _keep_expiry(put, exact_expiry(stored_expiry(winner.expires_ms)))
     large_values.prepare(put)
     yield put
+
+
+def _keep_expiry(put: Operation, found: ExpiresAt) -> None:
+    """Have the coordinator read the expiry again when it stores a put, as a touch may change it.
+
+    The expiry that the client has found applies if the coordinator cannot, or runs 0.9.0.
+    """
+    put.kind, put.ttl_ms = kinds.keeping_expiry(put.kind), found
 
 
 def merged_value(read: Operation, merge: Merge) -> bytes | None:
@@ -301,8 +309,9 @@ class _Update:
         write = Operation(self.keyspace, self.key, kind, value=value, flags=PUT_EXPLICIT)
         write.consistency, write.context = self.level, b"" if read.error else read.seen
         if value is not None:
-            kept = _latest_expiry(read) if self.keep_ttl and not read.error else None
-            write.ttl_ms = self.ttl_ms if kept is None else kept
+            write.ttl_ms = self.ttl_ms
+            if self.keep_ttl and not read.error and (found := _latest_expiry(read)) is not None:
+                _keep_expiry(write, found)
         return write
 
 

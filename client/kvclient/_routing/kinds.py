@@ -31,6 +31,7 @@ class Kind:
         needs_first_replica: Whether rival operations must meet at one coordinator. The operation
             then goes to the key's first replica, and is never hedged.
         is_mergeable: Whether the write id gets the mark of `kvproto.formats.mergeable`.
+        keeps_expiry: Whether the coordinator gives the put the expiry that it finds on the key.
         is_optional: Whether the call can go on without the result. The operation then fails as
             soon as one node misses its quorum, and gets only a share of the call's time.
         follows_session: Whether the request carries what the session has seen of the key.
@@ -46,6 +47,7 @@ class Kind:
     is_conditional: bool = False
     needs_first_replica: bool = False
     is_mergeable: bool = False
+    keeps_expiry: bool = False
     is_optional: bool = False
     follows_session: bool = True
     is_resumed: bool = False
@@ -55,6 +57,17 @@ class Kind:
 def optional(kind: Kind) -> Kind:
     """Return the variant of a kind that fails as soon as a node misses its quorum."""
     return replace(kind, name=f"optional {kind.name}", is_optional=True)
+
+
+@cache
+def keeping_expiry(kind: Kind) -> Kind:
+    """Return the variant of a put that keeps its key's expiry.
+
+    It goes to the coordinator of the key's touches, so that none comes between its read and its
+    write.
+    """
+    name = f"{kind.name} that keeps the expiry"
+    return replace(kind, name=name, keeps_expiry=True, needs_first_replica=True)
 
 
 @cache

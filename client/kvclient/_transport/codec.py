@@ -181,8 +181,11 @@ def _get_columns(gets: list[Operation], now: float, connection: NodeConnection |
 def _put_columns(puts: list[Operation], now: float) -> Columns:
     ids, keys, values, contexts, write_ids, timestamps = [], [], [], [], [], []
     expiries, generations, quorums, timeouts, flags = [], [], [], [], []
+    keep_expiry = []
     deadline, timeout_ms, has_ttl = None, 0, False
     for put in puts:
+        if put.kind.keeps_expiry:
+            keep_expiry.append(put.id)
         has_ttl = has_ttl or put.clock_offset_ms != 0
         if put.deadline != deadline:  # The operations of a batch share one deadline.
             deadline, timeout_ms = put.deadline, time_left_ms(put.deadline - now)
@@ -208,6 +211,7 @@ def _put_columns(puts: list[Operation], now: float) -> Columns:
         "timestamp": timestamps,
         "expires_ms": expiries if any(expiries) else None,
         "clock_ms": _clock_column(puts, now) if has_ttl else None,
+        "keep_expiry": keep_expiry or None,
         "generation": generations if any(generations) else None,
         "w": quorums if any(quorums) else None,
         "timeout_ms": timeouts,

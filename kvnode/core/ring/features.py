@@ -24,6 +24,8 @@ class FeatureLevel(IntEnum):
 
     V0_10 = 10
     """Release 0.10.0."""
+    INCREMENT_STAMPS = V0_10
+    """A hash's field has the timestamp of its latest increment."""
 
 
 OLDEST_LEVEL = FeatureLevel.V0_9

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from functools import reduce
 
 from kvnode.core.keys import is_member
-from kvnode.core.versions.dvvset import Record
+from kvnode.core.versions.dvvset import Record, Version
 from kvnode.core.versions.types.counter import COUNTER, CounterState, merge
 from kvnode.core.writes.crdt import with_state
 from kvnode.core.writes.operation import Change, ClientWrite, Site
@@ -41,18 +41,33 @@ def known_count(write: ClientWrite, record: Record) -> tuple[CounterState, bool]
     ), write.remote.is_complete
 
 
-def stamp_of(write: ClientWrite, count: CounterState) -> int:
-    """Return the timestamp of the version that stores a counter's new state.
+def changed_at(write: ClientWrite, versions: Sequence[Version]) -> int:
+    """Return the latest timestamp of a record's versions, and of those that a write has read."""
+    remote = () if write.remote is None else write.remote.record.versions
+    return max([one.timestamp for one in (*versions, *remote)], default=0)
 
-    A counting field of a hash keeps the timestamp at which it began. An increment that races with
-    the hash's deletion therefore cannot bring the old count back.
+
+def stamp_of(
+    write: ClientWrite, count: CounterState, old: Sequence[Version], added_at: int = 0
+) -> int:
+    """Return the timestamp of the version that stores a counter's new state in place of `old`.
+
+    A hash's field has the timestamp of its latest increment or assignment, and that never falls. A
+    deletion of the hash therefore removes no field that was incremented after it.
     """
-    return count.base.stamp if count.base is not None and is_member(write.key) else write.timestamp
+    if count.base is None or not is_member(write.key):
+        return write.timestamp
+    return max(count.base.stamp, added_at, changed_at(write, old))
 
 
-def with_count(write: ClientWrite, record: Record, count: CounterState, site: Site) -> Change:
-    """Return the change that replaces a record's versions with this counter state."""
-    stamp = stamp_of(write, count)
+def with_count(
+    write: ClientWrite, record: Record, count: CounterState, site: Site, added_at: int = 0
+) -> Change:
+    """Return the change that replaces a record's versions with this counter state.
+
+    `added_at` is the timestamp of the increment that the state adds, if there is one.
+    """
+    stamp = stamp_of(write, count, record.versions, added_at)
     return with_state(write.key, record, COUNTER, COUNTER.encoded(count), stamp, site)
 
 

@@ -101,6 +101,12 @@ class Increment(Operation):
     Increments with one coordinator get consecutive numbers. With several, two callers can get the
     same number, and nobody may get the 1 at which a rate limiter sets its TTL.
     """
+    stamps_field: bool = True
+    """Whether a hash's field gets the increment's timestamp. It is never sent.
+
+    A coordinator clears this while a member runs 0.9.0. Such a node would give the field its first
+    timestamp back, and so remove the increments that were made since it outlasted a deletion.
+    """
 
     reveals_value = True
 
@@ -146,8 +152,9 @@ class Increment(Operation):
         """
         if has_ended(_split(write.write_id)[0], site.now_ms):
             raise InvalidWrite(WRITER_HAS_ENDED, Reason.WRITER_EXPIRED)
-        count = self._added(write, self._rebased(write, record, site.now_ms))
-        return with_count(write, record, count, site)
+        count = self._added(write, before := self._rebased(write, record, site.now_ms))
+        added_at = 0 if count is before else self._added_at(write)  # A retry adds nothing.
+        return with_count(write, record, count, site, added_at)
 
     def successor(
         self, write: ClientWrite, old: Version | None, dot: Dot, now_ms: int
@@ -166,8 +173,8 @@ class Increment(Operation):
             return None
         if (added := self._added(write, count)) is count:
             return None  # This is a retry.
-        state = COUNTER.encoded(added)
-        return state_version(write.key, COUNTER, state, stamp_of(write, added), dot)
+        stamp = stamp_of(write, added, () if old is None else (old,), self._added_at(write))
+        return state_version(write.key, COUNTER, COUNTER.encoded(added), stamp, dot)
 
     def number_in(self, version: Version) -> bytes:
         """Return the counter's value."""
@@ -197,6 +204,9 @@ class Increment(Operation):
             count = COUNTER.state_of(change.record.versions)
         latest = known.number if known is not None and is_overtaken else 0
         return WriteOutcome(latest=latest, number=_number(count))
+
+    def _added_at(self, write: ClientWrite) -> int:
+        return write.timestamp if self.stamps_field else 0
 
     def _added(self, write: ClientWrite, count: CounterState) -> CounterState:
         writer, number = _split(write.write_id)

@@ -9,10 +9,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from kvnode.core.keys import is_member
 from kvnode.core.versions.dvvset import Record, with_versions, without_version
 from kvnode.core.versions.types.base import Crdt, State
 from kvnode.core.versions.types.counter import COUNTER
 from kvnode.core.versions.types.table import TYPES, ruling_proposal
+from kvnode.core.writes.counters import stamp_of
 from kvnode.core.writes.crdt import with_state
 from kvnode.core.writes.operation import Change, ClientWrite, Operation, Site, WriteOutcome
 
@@ -46,7 +48,10 @@ class Join(Operation):
         if crdt is COUNTER and state.header and state.header.created > before.full_header().created:
             # A key that is created in the future could be neither filled nor replaced.
             site.require_plausible(state.header.created)
-        return with_state(write.key, record, crdt, crdt.encoded(state), write.timestamp, site)
+        stamp = write.timestamp
+        if crdt is COUNTER and is_member(write.key):
+            stamp = stamp_of(write, state, record.versions, stamp)
+        return with_state(write.key, record, crdt, crdt.encoded(state), stamp, site)
 
     def outcome(
         self, write: ClientWrite, change: Change, states: Sequence[Record], now_ms: int

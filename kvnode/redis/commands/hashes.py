@@ -1,7 +1,8 @@
 """The commands on hashes. A field is named by its id and then itself, and its value is as given.
 
-A field that has been incremented is a counter. It has the timestamp at which it began to count, so
-an increment that races with the deletion of its hash cannot bring the old count back.
+A field that has been incremented is a counter, with the timestamp of its latest increment. If that
+increment has missed an earlier deletion of the hash, the field survives with its whole count. See
+docs/internals/data-types.md.
 """
 
 from __future__ import annotations
@@ -11,7 +12,9 @@ from fractions import Fraction
 
 from kvnode.core.constants import KEY_BYTES_MAX
 from kvnode.core.messages.events import GetResult
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.typed_keys import MEMBER_MARK, KeyType
+from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.writes.counters import restart_id
 from kvnode.redis.execution.table import (
     ONE_KEY,
@@ -47,6 +50,7 @@ from kvnode.redis.typed.named_pops import NamedPop, is_named_pop
 from kvnode.redis.typed.summaries import SIZE_COST, count_members
 from kvnode.redis.values import floats, increments
 from kvnode.redis.values.access import for_writer
+from kvnode.redis.values.attempts import counter_in
 from kvnode.redis.values.rewrites import Target, rewrite
 from kvnode.redis.values.stored import Update
 from kvproto.formats.amounts import amount_in, amount_text
@@ -56,6 +60,8 @@ _ALL = Span(KeyType.HASH.letter)
 _FIELD_AT = len(_ALL.prefix) + ID_BYTES
 KEY_AND_FIELD_BYTES_MAX = KEY_BYTES_MAX - len(MEMBER_MARK) - _FIELD_AT
 """The most bytes of a hash's key and one of its fields together."""
+_REPEAT_MS = 1_000
+"""The time within which the caller of a delete is expected to have repeated it."""
 _AS_HSET = f"The key and a field together have at most {KEY_AND_FIELD_BYTES_MAX:,} bytes."
 _ORDER = "A field that is changed moves to the end, and a large hash has no particular order."
 
@@ -141,8 +147,8 @@ def hsetnx(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     "HINCRBY", 4, keys=ONE_KEY, roles=READS_AND_WRITES, order=Order.MEMBERS, members=slice(2, 3),
     availability=Availability.COUNTER,
     differences="The field is a counter, as with INCRBY: no increment is lost, but without "
-    "isolation the reply is not a unique id. If one side of a partition deletes the hash or sets "
-    "the field, that can also cancel the other side's later increments of the field.",
+    "isolation the reply is not a unique id. If one side of a partition deletes the hash, a "
+    "field that the other side increments later keeps its whole count.",
 )  # fmt: skip
 def hincrby(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Add an integer to a field of a hash, and return the field's new value."""
@@ -197,12 +203,35 @@ def _spell_out(key: TypedKey, name: bytes) -> Steps[None]:
 def _prepare_count(key: TypedKey, name: bytes, result: GetResult) -> Steps[Target]:
     """Make a field ready for an increment, given the result of reading it."""
     yield from key.create()
-    # Until a deleted hash is swept, a delayed HINCRBY can still create the field with a timestamp
-    # from before the deletion. That would hide this increment, so an absent field is reset too.
+    # Until a deleted hash is swept, a replica can have a count from before the deletion that the
+    # read has missed, so an absent field is reset too.
     may_be_old = result.timestamp > 0 or key.watermark > key.header.swept
     if may_be_old and result.timestamp <= key.watermark:
         yield from restart_field(key, name)
-    return Target(key.key, member_key(name), stamp=key.stamp)
+    counts = result.value is not None and result.timestamp > key.watermark
+    if (counts and key.session.host.node.peer_levels.lacking(FeatureLevel.INCREMENT_STAMPS)) or (
+        result.value is not None and (yield from _has_just_outlasted_delete(key, name))
+    ):
+        return Target(key.key, member_key(name), stamp=max(result.timestamp, key.watermark + 1))
+    # A later timestamp could carry the count past a delete or an expiry during the command.
+    stamp = key.increment_stamp if counts else key.stamp
+    if key.header.expiry > key.now_ms:
+        stamp = min(stamp, key.header.expiry << LOGICAL_BITS)
+    return Target(key.key, member_key(name), stamp=max(stamp, key.watermark + 1))
+
+
+def _has_just_outlasted_delete(key: TypedKey, name: bytes) -> Steps[bool]:
+    """Return whether a field still has its count from before a delete that may be repeated.
+
+    A delete without a latch is repeated to remove such fields (kvnode.core.writes.put). An
+    increment that raised the field's timestamp meanwhile would make it outlast the repeat too.
+    """
+    cleared = key.header.cleared
+    if key.now_ms - (cleared >> LOGICAL_BITS) > _REPEAT_MS:
+        return False
+    (result,) = yield from key.run(key.reads([name], with_versions=True))
+    base = counter_in(result).base
+    return base is not None and base.stamp <= cleared < result.timestamp
 
 
 def restart_field(key: TypedKey, name: bytes) -> Steps[None]:

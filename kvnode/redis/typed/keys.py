@@ -186,6 +186,8 @@ class TypedKey:
         self.now_ms = session.moment.at_ms or wall_ms
         self.stamp: int = session.host.clock.tick(wall_ms) if writes else 0
         """The timestamp of the command's next write. Reads raise it as far as they need to."""
+        self.increment_stamp = self.stamp
+        """The timestamp for adding to a member that counts. Reads do not raise it."""
 
     # ---- opening ---------------------------------------------------------------------------
 
@@ -372,6 +374,7 @@ class TypedKey:
         """
         require_key_alone(self.session, self.key)
         self.stamp_after(expires_ms << LOGICAL_BITS)
+        self.increment_stamp = self.stamp
         yield from self._write_header(self.with_ttl(self.header) or self.header)
 
     def with_ttl(self, header: Header) -> Header | None:

@@ -73,7 +73,7 @@ class Target(NamedTuple):
     watermark: int = 0
     """A member whose version is not above this counts as absent."""
     stamp: int | None = None
-    """The command's timestamp, at which a member's count begins if it is new."""
+    """The timestamp of a member's increment."""
     attempt: Attempt | None = None
     """Set if a retry must be able to find out whether the rewrite has succeeded."""
 

@@ -463,7 +463,9 @@ def _has_write_id(request: Request) -> bool:
 
 def _copy(operation: Operation) -> Operation:
     if type(operation) is Put:  # `copy` takes ten times as long.
-        return Put(operation.value, operation.expires_ms, operation.is_explicit)
+        return Put(
+            operation.value, operation.expires_ms, operation.is_explicit, operation.keeps_expiry
+        )
     return copy(operation)
 
 

@@ -209,7 +209,7 @@ def decode_puts(
     spaces: dict[int, Keyspace] = {}
     last_timeout, deadline = -1, Instant(0)
     table = columns_of(columns, PUTS)
-    count = len(table[0])
+    count, keep_expiry = len(table[0]), {*columns.keep_expiry[:FRAME_OPERATIONS_MAX]}
     regions = [region] * count if isinstance(region, str) else region
     if len(regions) != count:
         raise InvalidOperation(f"column region has {len(regions)} entries for {count} operations")
@@ -247,6 +247,8 @@ def decode_puts(
                     operation.suspect(write_id)
             elif flags == _DELETE and type(operation) is Delete:
                 operation.may_name_collection = not is_forwarded or op_id in checked_deletes
+            elif op_id in keep_expiry and type(operation) is Put:
+                operation.keeps_expiry = True
             writes.append(
                 validator.build_write(
                     op_id, spaces[space], key, collection, w, deadline, context, write_id,
@@ -296,6 +298,8 @@ def encode_forwards(
         _, name, entry = decode_key(write.key)
         if type(operation) is Delete and operation.may_name_collection:
             message.checked_deletes.append(write.id)
+        elif type(operation) is Put and operation.keeps_expiry:
+            columns.keep_expiry.append(write.id)
         flags = _FLAGS_OF[type(operation)] | operation.is_explicit * _EXPLICIT
         rows.append((
             write.id, keyspaces.setdefault(write.keyspace.name, len(keyspaces)), entry or name,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from functools import partial
 
 import pytest
 
@@ -54,3 +55,17 @@ def test_touch_works_through_the_async_client_and_grpc(survivors: Nodes) -> None
         assert not touch(kv_pb2.TouchRequest(key=b"nobody"), timeout=10).found
     status, printed = survivors.run("ttl", "k")
     assert (status, 8_000 < int(printed) <= 9_000) == (0, True)
+
+
+@pytest.mark.parametrize("ttl", [3_600, 30, math.inf])
+def test_a_touch_outlasts_a_change_whose_function_was_running(survivors: Nodes, ttl: float) -> None:
+    with kvclient.Client(survivors.seeds, timeout=10) as db:
+
+        def change(key: str, old: bytes) -> bytes:
+            assert db.touch(key, ttl=ttl)
+            return old + b"!"
+
+        for key, call in (("updated", partial(db.update, merge=max)), ("modified", db.modify)):
+            db.put(key, b"v", ttl=600)
+            assert call(key, partial(change, key)) == b"v!"
+            assert db.ttl(key) == pytest.approx(ttl, abs=20)

@@ -208,17 +208,24 @@ class Update(KeyStep):
     tag: int = 0
     ttl: float | None = None
     deletes: bool = False
+    touch_ttl: float | None = None
+    """The TTL with which another client touches the key while the function runs."""
 
     @classmethod
     def draw(cls, rng, layout):
         tag, ttl, deletes = values.draw_tag(rng), values.draw_ttl(rng), rng.random() < 0.15
-        return cls(**draw_key(rng, layout, _PLAIN_KEYS), tag=tag, ttl=ttl, deletes=deletes)
+        fields = draw_key(rng, layout, _PLAIN_KEYS) | {"touch_ttl": None if tag % 3 else 7_200}
+        return cls(**fields, tag=tag, ttl=ttl, deletes=deletes)
 
     def run(self, world):
         model, place, key = world.model, self.place, self.key_bytes
-        changes = []
+        changes, touched_at = [], []
 
         def change(old):
+            if self.touch_ttl and old is not None and not world.layout.impaired:
+                where = {"keyspace": self.keyspace, "collection": self.collection, "key": self.key}
+                Touch(**where, client="b", ttl=self.touch_ttl).run(world)
+                touched_at.append(time.time())
             new = None if self.deletes else b"u%d.%x" % (self.tag, zlib.crc32(old or b""))
             changes.append((old, new))
             return kvclient.DELETE if self.deletes else new
@@ -226,6 +233,8 @@ class Update(KeyStep):
         def rule(result, attempt):
             (old, new), ttl = changes[-1], self.ttl or KEEP
             model.check(place, key, Observation.of(old), attempt, model.state(place, key).rivals)
+            if touched_at and model.is_calm:  # The write keeps the expiry that the key has now.
+                attempt = attempt._replace(during=Interval(touched_at[-1], attempt.during.end))
             model.put_with_context(place, key, new, ttl, attempt)
             if attempt.is_acknowledged and result != new:
                 # The update met a sibling afterwards, or its own TTL has ended already.

@@ -14,6 +14,8 @@ from kvnode.core.keys import is_member
 from kvnode.core.messages.events import Failure
 from kvnode.core.versions.types.counter import CounterState
 from kvnode.core.versions.types.header import Header
+from kvnode.core.writes import put
+from kvnode.core.writes.increment import Increment
 from kvnode.redis.execution import dispatch
 from kvnode.redis.execution.table import Order
 from kvnode.redis.isolation import watching
@@ -59,6 +61,18 @@ def _later_header_replaces_the_watermark():
         return self.header if self.header and merged.created > merged.cleared else merged
 
     return [(CounterState, "full_header", latest)]
+
+
+@mutant("count keeps its first timestamp", breaks="14-member-stays")
+def _increment_keeps_the_fields_timestamp():
+    """A delete removes a field with all its increments if the first of them is older."""
+    return [(Increment, "_added_at", lambda *_: 0)]
+
+
+@mutant("restart cancels later increments", breaks="14-member-stays")
+def _restart_resets_whatever_it_finds():
+    """The restart of a deleted hash's field also resets the increments that its command missed."""
+    return [(put, "changed_at", lambda *_: 0)]
 
 
 @mutant("late write", breaks="14-deleted-stays-deleted")

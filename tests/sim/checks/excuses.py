@@ -124,10 +124,10 @@ class Excuse(StrEnum):
     earlier increments come back only if the counter was removed in the meantime.
     """
     COUNT_RACES_DELETE = "count-races-delete"
-    """An incremented field, or one node's part of a HyperLogLog, is removed as a whole.
+    """An incremented field, or one node's part of a HyperLogLog, stays or goes as a whole.
 
-    The time at which it began decides whether a removal covers it. The race also exists in reverse,
-    if the increment has not reached all replicas when the removal runs.
+    A field stays if its latest increment follows the removal, and a part if its first add does. An
+    increment can also stay if it has not reached all replicas when the removal runs.
     """
     TYPED_CLOCK_SKEW = "typed-clock-skew"
     LOST_LATCH = "lost-latch"

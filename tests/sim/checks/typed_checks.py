@@ -40,6 +40,7 @@ REMOVALS = {"hash": "HDEL", "set": "SREM", "zset": "ZREM"}
 POPS = ("LPOP", "RPOP", "BLPOP", "LMOVE")
 """The commands that take an item from a list."""
 _TYPE_READ_BY = {command: label for label, command in READS.items()}
+_REPEAT_US = 1_000_000
 _SETS_EXPIRY = ("PEXPIREAT", "PERSIST")
 
 
@@ -53,7 +54,12 @@ class Added(NamedTuple):
     @property
     def is_merged(self) -> bool:
         """Whether it is merged into a counter or a sketch that may have begun earlier."""
-        return self.command.name in ("HINCRBY", "HINCRBYFLOAT", "PFADD")
+        return self.is_increment or self.command.name == "PFADD"
+
+    @property
+    def is_increment(self) -> bool:
+        """Whether it is an increment of a hash's field."""
+        return self.command.name in ("HINCRBY", "HINCRBYFLOAT")
 
 
 def added_by(command: Command) -> list[Added]:
@@ -151,9 +157,23 @@ class MemberRules:
             return None
         for later in self._removals(one) + self._overwrites(one):
             is_later = self._is_in_order(one, one.command, later)
-            if is_later and history.must_see(later, self._read, granted):
+            is_kept = later.name != "HDEL" and self._may_be_kept(one, later, later.began_us)
+            if is_later and not is_kept and history.must_see(later, self._read, granted):
                 return later
         return next((it for it in history.named("PEXPIREAT") if self._has_expired(one, it)), None)
+
+    def _may_be_kept(self, one: Added, removal: Command, at_us: int) -> bool:
+        """Return whether a later increment of a write's field may have missed the key's removal."""
+        history, granted = self._history, self._granted
+        return (one.is_increment and self._can_race(one)) and any(
+            other.member == one.member
+            and other.command.ended_us + history.slack_us(granted) >= at_us
+            and not (
+                history.precedes(removal, other.command, granted)
+                and history.is_settled(removal, other.command, granted)
+            )
+            for other in self.added
+        )
 
     def _is_in_order(self, one: Added, first: Command, second: Command) -> bool:
         """Return whether a write and a removal, in either order, cannot have swapped places."""
@@ -180,6 +200,7 @@ class MemberRules:
             and one.command.ended_us + slack_us < ends_us
             and history.must_see(expiry, self._read, granted)
             and history.is_settled(one.command, expiry, granted)
+            and not self._may_be_kept(one, expiry, ends_us)
             and all(history.precedes(each, one.command, granted) for each in self._removals(one))
             and not any(self._may_expire(one, it, expiry) for it in history.named("PEXPIREAT"))
             and all(each is expiry or history.precedes(each, expiry, granted) for each in rivals)
@@ -208,8 +229,31 @@ class MemberRules:
             return False
         # An INCR can replace a key that has no members on the replicas that it reads.
         removals = self._removals(one) + history.named("INCR")
-        return all(self._is_in_order(one, each, one.command) for each in removals) and not any(
+        return all(self._outlasts(one, each) for each in removals) and not any(
             self._may_expire(one, each, read) for each in history.named("PEXPIREAT")
+        )
+
+    def _outlasts(self, one: Added, removal: Command) -> bool:
+        """Return whether a removal came before a write, and cannot have covered it."""
+        if self._must_survive(one, removal):
+            return self._history.precedes(removal, one.command, self._granted)
+        return self._is_in_order(one, removal, one.command)
+
+    def _must_survive(self, one: Added, removal: Command) -> bool:
+        """Return whether a write is an increment that outlasts a removal which it has missed.
+
+        It need not if another removal of the key has come within the second before it.
+        """
+        history, command = self._history, one.command
+        others = [each for each in history.named("DEL", "SET", "PEXPIREAT") if each is not removal]
+        recent_us = command.began_us - _REPEAT_US - history.slack_us(self._granted)
+        return (
+            one.is_increment
+            and removal.outcome == OK
+            and not any(
+                each.began_us < command.ended_us and recent_us < _removes_by_us(each)
+                for each in others
+            )
         )
 
     def _may_expire(self, one: Added, expiry: Command, by: Command) -> bool:
@@ -218,7 +262,8 @@ class MemberRules:
         slack_us, ends_us = history.slack_us(granted), _ends_us(expiry)
         if by.ended_us + slack_us < ends_us or expiry is by:
             return False
-        if self._can_race(one) and (one.command.agreed_us < ends_us or expiry.outcome != OK):
+        can_race = self._can_race(one) and not self._must_survive(one, expiry)
+        if can_race and (one.command.agreed_us < ends_us or expiry.outcome != OK):
             return True
         # An expiry that is set too late is a delete.
         is_before = one.command.began_us <= max(ends_us, expiry.ended_us) + slack_us
@@ -250,6 +295,10 @@ class MemberRules:
 
 def _ends_us(expiry: Command) -> int:
     return 1_000 * (int(expiry.words[2]) - BIRTH_MS)
+
+
+def _removes_by_us(removal: Command) -> float:
+    return max(removal.ended_us, _ends_us(removal) if removal.name == "PEXPIREAT" else 0)
 
 
 def _members_in(name: str, reply: Any) -> Iterator[tuple[str, str]]:

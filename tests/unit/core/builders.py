@@ -18,6 +18,7 @@ from kvnode.core.requests.conditional.eligibility import Eligibility
 from kvnode.core.requests.quorum.collection_check import Scans
 from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.ring.changes import CreateKeyspace, DropKeyspace, changed
+from kvnode.core.ring.features import PeerLevels
 from kvnode.core.ring.topology import Durability, Keyspace, Member, NodeId, Resolve, Topology
 from kvnode.core.ring.types import Consistency, Region
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version, Vote
@@ -229,4 +230,5 @@ def coordinator_of(replica, fallback, limits, **arguments: Any) -> Coordinator:
     """Return a coordinator for tests of plain reads and writes."""
     acceptor = KeyAcceptor(replica, Eligibility(replica, lambda: False, list))
     arguments |= {"enable_conditional": lambda _: "", "scans": Scans(None, None)}
+    arguments["levels"] = PeerLevels(replica.number, lambda: replica.topology)
     return Coordinator(replica, fallback, limits, acceptor=acceptor, **arguments)

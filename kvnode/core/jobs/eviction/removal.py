@@ -204,7 +204,7 @@ class Remover:
             # Such a delete reports no newer write, but it brings that write to this replica.
             current = yield from self._requests.local_read(key)
             return is_absence(current, 0)
-        return not result.newer
+        return result.newer <= write.timestamp
 
     def _delete_of(self, key: StorageKey, record: Record) -> Write:
         """Return the delete that removes the versions of `record`."""

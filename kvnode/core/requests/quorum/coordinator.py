@@ -60,6 +60,7 @@ from kvnode.core.requests.quorum.strict_read import (
 )
 from kvnode.core.requests.quorum.write_coordinator import WriteCoordinator
 from kvnode.core.requests.quorum.write_op import WriteOp
+from kvnode.core.ring.features import PeerLevels
 from kvnode.core.ring.quorums import Quorum
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
@@ -105,6 +106,7 @@ class Coordinator:
         acceptor: KeyAcceptor,
         enable_conditional: Callable[[Instant], str],
         scans: Scans,
+        levels: PeerLevels,
     ) -> None:
         self._replica = replica
         self._limits = limits
@@ -117,7 +119,7 @@ class Coordinator:
         )  # fmt: skip
         self._writes = WriteCoordinator(
             self._ops, replica, fallback, self.conditional, limits,
-            cluster_key=cluster_key, read=read, scans=scans,
+            cluster_key=cluster_key, read=read, scans=scans, levels=levels,
         )  # fmt: skip
         self._hedging = Hedging(limits)
         self._reads: dict[StorageKey, int] = {}

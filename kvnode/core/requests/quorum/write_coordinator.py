@@ -30,7 +30,7 @@ from functools import partial
 from operator import attrgetter
 
 from kvnode.core.base.commits import units
-from kvnode.core.keys import partition_of_key
+from kvnode.core.keys import is_member, partition_of_key
 from kvnode.core.messages.events import (
     ClientGet,
     ClientWrite,
@@ -62,6 +62,7 @@ from kvnode.core.requests.quorum.replication import Replication
 from kvnode.core.requests.quorum.routes import WriteRoute
 from kvnode.core.requests.quorum.size_limit import limit_refusal
 from kvnode.core.requests.quorum.write_op import WriteOp
+from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.ring.quorums import by_need, lacking, progress
 from kvnode.core.ring.scopes import node_scope
 from kvnode.core.settings import Limits
@@ -94,8 +95,8 @@ class WriteCoordinator:
     """Applies each incoming write locally and starts its replication, or forwards or refuses it."""
 
     __slots__ = (
-        "_collections", "_fallback", "_limits", "_ops", "_proposer", "_read", "_replica",
-        "commits", "forwards", "replication",
+        "_collections", "_fallback", "_levels", "_limits", "_ops", "_proposer", "_read",
+        "_replica", "commits", "forwards", "replication",
     )  # fmt: skip
 
     def __init__(
@@ -109,12 +110,13 @@ class WriteCoordinator:
         cluster_key: bytes,
         read: Callable[[ClientGet, Then], None],
         scans: Scans,
+        levels: PeerLevels,
     ) -> None:
         self._ops = ops
         self._replica = replica
         self._fallback = fallback
         self._proposer = proposer
-        self._limits = limits
+        self._limits, self._levels = limits, levels
         self._read = read
         self._collections = CollectionCheck(ops, replica, scans, read=read, start=self.start)
         self.forwards = Forwards(ops, start=self.start, has_space=self._has_space)
@@ -239,9 +241,12 @@ class WriteCoordinator:
         if type(operation) is Conditional:
             self._find_proposer(origin, write, operation)
             return True
-        if type(operation) is Increment and (first := self._preferred(write, operation)):
-            self.forwards.forward(origin, write, first, is_optional=True)
-            return True
+        if type(operation) is Increment:
+            if first := self._preferred(write, operation):
+                self.forwards.forward(origin, write, first, is_optional=True)
+                return True
+            if is_member(write.key):
+                operation.stamps_field = not self._levels.lacking(FeatureLevel.INCREMENT_STAMPS)
         return False
 
     def _preferred(self, write: ClientWrite, increment: Increment) -> NodeNumber | None:

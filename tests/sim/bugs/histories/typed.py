@@ -71,6 +71,35 @@ def both_sides_create_the_key():
     return stage
 
 
+@finds("count keeps its first timestamp")
+def field_is_incremented_after_the_other_side_has_deleted_its_hash():
+    stage = TypedStage(nodes=5)
+    a, _, c, d, _ = stage.nodes
+    stage.call(a, f"HINCRBY {KEY} n 1")
+    stage.separate((c, d))
+    stage.call(a, f"DEL {KEY}")
+    stage.call(c, f"HINCRBY {KEY} n 4")
+    return stage
+
+
+@finds("restart cancels later increments")
+def missed_increment_arrives_while_its_field_is_restarted():
+    stage = TypedStage(nodes=5, cleanup_grace_ms=3_000)
+    a, _, c, d, _ = stage.nodes
+    stage.call(a, f"HINCRBY {KEY} n 1")
+    stage.separate((c, d))
+    stage.call(a, f"DEL {KEY}")
+    stage.call(c, f"HINCRBY {KEY} n 4")
+    held = stage.delay(a, is_member_write)
+    restarting = stage.begin(a, f"HINCRBY {KEY} n 16")
+    stage.until(lambda: held)
+    stage.reconnect()
+    stage.until(lambda: stage.call(c, f"HGET {KEY} n") == stage.call(a, f"HGET {KEY} n") == "5")
+    held[0]()
+    stage.until(lambda: restarting.outcome)
+    return stage
+
+
 @finds("late renewal")
 def key_is_created_again_while_its_renewal_is_in_flight():
     stage = TypedStage()

@@ -355,3 +355,13 @@ def test_a_merge_that_returns_nothing_after_the_change_was_written_is_uncertain(
     with pytest.raises(Uncertain):
         finished(key, steps)
     assert [*key.versions.values()] == [b"a", b"b"]
+
+
+def test_a_put_asks_its_coordinator_to_keep_only_the_expiry_of_a_value_that_it_has_found():
+    kept = []
+    for value in (b"v", None):
+        steps = put_keeping_ttl(validation.put("carts", "k", b"new", None, ttl=5))
+        read = next(steps)
+        read.value, read.detail = value, pb.Detail(siblings=[pb.Sibling(expires_ms=9, won=True)])
+        kept.append(next(steps).kind.keeps_expiry)
+    assert kept == [True, False]

@@ -304,6 +304,7 @@ def test_forwarded_writes_round_trip() -> None:
         put("two", keyspace=MORTAL, key=encode_key("mortal", b"k"), expires_ms=7, w=3),
         put("three", key=encode_key("default", b"room", b"k")),
         put("three", seen=context("a3", single=("b7",)), is_explicit=True),
+        put("kept", b"v")._replace(id=77, operation=Put(b"v", 5, keeps_expiry=True)),
         put("four", b"", is_delete=True)._replace(operation=Delete(may_name_collection=True)),
     ]
     message = peer_pb2.Forwards()
