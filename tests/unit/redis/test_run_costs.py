@@ -29,7 +29,7 @@ LIMITS = PATIENT | {"silence_ms": 60_000, "max_skew_ms": 600_000}
 """A loaded machine must not make a run start again, or store its buffer early."""
 FEW, SHORT, LONG = 10, 40, 160
 GROWTH_MAX = 1.15
-"""A bisection takes a little longer in a longer run."""
+"""A bisection takes a little longer in a longer run, and some calls depend on the time."""
 
 # "#" is the number of the step, "@" is half of that, and "%" visits all those numbers out of order.
 # A key that is "filled" begins with a member "m#" for each step.
@@ -47,6 +47,7 @@ LOOPS = {
     "set": [
         "SADD k n#; SCARD k", "SPOP k", "SADD k n#; SPOP k", "SREM k m#; EXISTS k",
         "EXPIRE k 999; SREM k m#", "SMOVE k j m#; SCARD j", "SADD k# a; SPOP k#",
+        "SADD k n# then SPOP k",
     ],
     "sorted set": [
         "ZINCRBY k 1 a", "ZINCRBY k 1 m#", "ZADD k % n#; ZCARD k", "ZADD k % n#; ZRANGE k 0 0",
@@ -54,16 +55,18 @@ LOOPS = {
         "ZINCRBY k 7 m%; ZREVRANK k m%", "ZADD k % n#; ZCOUNT k 2 %", "ZADD k % n#; ZRANGE k @ @",
         "ZPOPMIN k", "ZADD k % n#; ZPOPMAX k", "ZREM k m#; ZRANGE k 0 0", "ZREM k m%; ZCARD k",
         "ZADD k # n#; ZREMRANGEBYSCORE k 0 @; ZCARD k", "ZADD k % n#; ZREMRANGEBYRANK k 0 -7",
-        "ZADD k % n#; ZREMRANGEBYRANK k 6 -1",
+        "ZADD k % n#; ZREMRANGEBYRANK k 6 -1", "ZADD k % n# then ZPOPMIN k",
     ],
     "list": [
         "RPUSH k #; LLEN k", "LPOP k; EXISTS k", "RPUSH k #; LPOP k", "RPUSH k #; RPOP k",
         "LPUSH k # #; LPOP k", "LPUSH k #; LTRIM k 0 5", "RPUSH k #; LINDEX k @",
         "RPUSH k #; LSET k @ x", "RPUSH k #; LRANGE k -3 -1", "LMOVE k k LEFT RIGHT",
         "LMOVE k j LEFT RIGHT", "RPUSH k n#; LREM k -1 n#", "RPUSH k# a; LPOP k#",
-        "DEL k; RPUSH k #; LRANGE k 0 -1",
+        "DEL k; RPUSH k #; LRANGE k 0 -1", "RPUSH k # then LPOP k", "RPUSH k # then RPOP k",
+        "DEL k then RPUSH k #; LPOP k", "RPUSH k #; EXPIRE k 999; LPOP k",
     ],
 }  # fmt: skip
+MANY_KEYS = "ZINCRBY k# 1 a; ZINCRBY j# 1 a"
 FILLS = {
     "hash": ("HSET", "m# 1"),
     "set": ("SADD", "m#"),
@@ -89,8 +92,9 @@ def low_thresholds(monkeypatch) -> None:
 def lines_of(loop: str, steps: int) -> list[str]:
     return [
         line.replace("#", str(at)).replace("@", str(at // 2)).replace("%", str(at * 7_919 % steps))
+        for part in loop.split(" then ")
         for at in range(steps)
-        for line in loop.split("; ")
+        for line in part.split("; ")
     ]
 
 
@@ -152,7 +156,7 @@ def check_linear(run: str, loop: str, filled: str) -> None:
         ("DEL k; HSET k n# 1; HGETALL k", ""),
         ("SPOP k", "set"),
         ("ZADD k % n#; ZRANK k n#", "sorted set"),
-        ("ZINCRBY k 1 a; ZRANGEBYSCORE k 0 +inf LIMIT 0 1", ""),
+        ("SADD k n#; SPOP k", ""),
         ("RPUSH k #; LPOP k", ""),
     ),
 )
@@ -167,10 +171,10 @@ def test_the_work_of_a_transaction_is_linear(loop, filled) -> None:
         [
             (run, loop)
             for run in ("watched", "script", "undeclared keys")
-            for loop in ("HSET k n# 1; HLEN k", "ZINCRBY k# 1 a", "RPUSH k #; LPOP k")
+            for loop in ("HSET k n# 1; HLEN k", MANY_KEYS, "RPUSH k #; LPOP k")
         ],
         ("script", "HSET k n# 1; HLEN k"),
-        ("undeclared keys", "ZINCRBY k# 1 a"),
+        ("undeclared keys", MANY_KEYS),
     ),
 )
 def test_the_work_of_other_runs_is_linear(run, loop) -> None:
