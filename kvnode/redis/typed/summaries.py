@@ -60,8 +60,8 @@ class Inquiry:
         """Return the answer if a tally or this node's own summary shows that the key is large."""
         key, summaries = self._key, self._key.session.host.node.background.summaries
         buffer, letter = buffer_of(key.session), key.key_type.letter
-        drafts = buffer and buffer.member_drafts(key.session.keyspace, key.key)
-        tally = drafts and drafts.tallies.get((letter, key.watermark))
+        drafts = buffer.member_drafts(key.session.keyspace, key.key) if buffer else None
+        tally = drafts.tallies.get((letter, key.watermark)) if drafts else None
         is_tallied = tally is not None and tally.stored_total is not None
         if not (is_tallied or summaries.has(_prefix(key.session, key.key, letter), key.watermark)):
             return None
