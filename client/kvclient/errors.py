@@ -90,9 +90,7 @@ class InvalidRequest(KVError):
 class WrongType(InvalidRequest):
     """The key has another type than the call needs, as when `get` finds a hash.
 
-    Use the calls for that type, such as those of `db.hash(key)`. A `delete` raises it if there is
-    no such key, but a collection of that name has entries: `db.collection(name).clear()` deletes
-    those.
+    Use the calls for that type, such as those of `db.hash(key)`.
 
     Attributes:
         key: The typed key that `items` or `rows` has met, or None if another call raised the error.

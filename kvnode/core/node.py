@@ -95,7 +95,6 @@ from kvnode.core.requests.feed.coordinator import FeedCoordinator
 from kvnode.core.requests.feed.local_requests import LocalRequests
 from kvnode.core.requests.hint_relay import HintRelay
 from kvnode.core.requests.latches.requester import Latches
-from kvnode.core.requests.quorum.collection_check import Scans
 from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.requests.quorum.operations import INTERNAL_MARK, OPERATION_ID_MAX
 from kvnode.core.requests.quorum.own_copy import OwnCopy
@@ -190,7 +189,7 @@ class Node:
         self.coordinator = Coordinator(
             self.replica, self.fallback, limits, cluster_key=cluster_key, first_id=first_id,
             acceptor=self.acceptor, enable_conditional=switch.enable,
-            scans=Scans(scan, self._on_page_request), levels=self.peer_levels,
+            levels=self.peer_levels,
         )  # fmt: skip
         own_copy = OwnCopy(self.replica, self.coordinator.direct)
         self.latches = Latches(number, lambda: self.replica.topology, own_copy)

@@ -1064,7 +1064,6 @@ class Forwards(_message.Message):
     REGION_FIELD_NUMBER: _builtins.int
     AT_MS_FIELD_NUMBER: _builtins.int
     ADMITTED_FIELD_NUMBER: _builtins.int
-    CHECKED_DELETES_FIELD_NUMBER: _builtins.int
     COMMIT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def keyspaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -1081,10 +1080,6 @@ class Forwards(_message.Message):
     @_builtins.property
     def admitted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]: ...
     @_builtins.property
-    def checked_deletes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The ids of the deletes that must be refused if they name a collection."""
-
-    @_builtins.property
     def commit(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For each write, the number of its commit (kvnode.core.base.commits), or 0. Empty if the frame has no commit.
         Nodes before 0.9.0 ignore it.
@@ -1098,12 +1093,11 @@ class Forwards(_message.Message):
         region: _abc.Iterable[_builtins.str] | None = ...,
         at_ms: _abc.Iterable[_builtins.int] | None = ...,
         admitted: _abc.Iterable[_builtins.bool] | None = ...,
-        checked_deletes: _abc.Iterable[_builtins.int] | None = ...,
         commit: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["puts", b"puts"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admitted", b"admitted", "at_ms", b"at_ms", "checked_deletes", b"checked_deletes", "commit", b"commit", "keyspaces", b"keyspaces", "puts", b"puts", "region", b"region"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admitted", b"admitted", "at_ms", b"at_ms", "commit", b"commit", "keyspaces", b"keyspaces", "puts", b"puts", "region", b"region"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

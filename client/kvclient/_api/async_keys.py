@@ -267,7 +267,7 @@ class AsyncKeys(AsyncCaching, AsyncModifying, AsyncCounters, AsyncExpiry, AsyncI
         consistency: str | None = None,
         timeout: float | None = None,
     ) -> WriteResult:
-        """Delete a key. Deleting an absent key is not an error.
+        """Delete a key, which may be absent. A collection of the same name is not affected.
 
         Args:
             key: The key, as str or bytes.
@@ -283,8 +283,6 @@ class AsyncKeys(AsyncCaching, AsyncModifying, AsyncCounters, AsyncExpiry, AsyncI
             not say whether the key existed, so testing its truth raises TypeError.
 
         Raises:
-            WrongType: No such key exists, but a collection of that name has entries. They stay: use
-                `collection(name).clear()`.
             Uncertain: The delete may have been applied. The error's `resolve` completes it.
             KVError: Any other failure. Nothing was deleted.
         """

@@ -268,7 +268,7 @@ class Keys(Caching, Modifying, Counters, Expiry, ItemAccess):
         consistency: str | None = None,
         timeout: float | None = None,
     ) -> WriteResult:
-        """Delete a key. Deleting an absent key is not an error.
+        """Delete a key, which may be absent. A collection of the same name is not affected.
 
         Args:
             key: The key, as str or bytes.
@@ -284,8 +284,6 @@ class Keys(Caching, Modifying, Counters, Expiry, ItemAccess):
             not say whether the key existed, so testing its truth raises TypeError.
 
         Raises:
-            WrongType: No such key exists, but a collection of that name has entries. They stay: use
-                `collection(name).clear()`.
             Uncertain: The delete may have been applied. The error's `resolve` completes it.
             KVError: Any other failure. Nothing was deleted.
         """

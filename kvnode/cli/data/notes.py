@@ -1,9 +1,9 @@
 """Prints notes on standard error when a result is correct but easy to misread.
 
-Collections and plain keys have separate namespaces, so `get`, `keys` and `count` do not see
-collections. After running, these commands search for a collection with a matching name, and mention
-it. The search is limited in time and its errors are ignored, so it never changes a command's output
-or exit status.
+Collections and plain keys have separate namespaces, so `get`, `keys`, `count` and `delete` do not
+see collections. After running, these commands search for a collection with a matching name, and
+mention it. The search is limited in time and its errors are ignored, so it never changes a
+command's output or exit status.
 """
 
 from __future__ import annotations
@@ -56,23 +56,28 @@ def after_scan(
         _note(f"collections such as {_quoted(name)} are not included: {lists}, and {inside}")
 
 
-def is_collection_text(arguments: Arguments) -> str:
-    """Return the message for a delete that has named a collection instead of a key."""
-    name = _quoted(arguments.key)
-    deletes = _command(f"range {name} --delete", arguments)
-    return f"{name} is a collection and no key, so nothing was deleted: `{deletes}` empties it"
+def after_delete(keyspace: kvclient.Keyspace, arguments: Arguments) -> None:
+    """Point out a collection that has the name of the deleted key."""
+    if _is_collection(keyspace, arguments.key, SEARCH_S):
+        name = _quoted(arguments.key)
+        deletes = _command(f"range {name} --delete", arguments)
+        _note(f"the collection {name} was not deleted: `{deletes}` deletes its entries")
 
 
 def after_missing_key(keyspace: kvclient.Keyspace, arguments: Arguments) -> None:
     """Point out a collection that has the name of a key which was not found."""
-    try:
-        entry = _first(lambda: keyspace.collection(arguments.key).keys(limit=1), SEARCH_IF_EMPTY_S)
-    except TimeoutError:
-        return
-    if entry is not None:
+    if _is_collection(keyspace, arguments.key, SEARCH_IF_EMPTY_S):
         name = _quoted(arguments.key)
         prints = _command(f"range {name}", arguments)
         _note(f"there is a collection named {name}: `{prints}` prints its entries")
+
+
+def _is_collection(keyspace: kvclient.Keyspace, name: bytes, limit_s: float) -> bool:
+    """Return whether a non-empty collection with this name is found within `limit_s` seconds."""
+    try:
+        return _first(lambda: keyspace.collection(name).keys(limit=1), limit_s) is not None
+    except TimeoutError:
+        return False
 
 
 def after_missing_entries(keyspace: kvclient.Keyspace, arguments: Arguments) -> None:

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import BinaryIO
+from typing import BinaryIO, cast
 
 import kvclient
 from kvclient._calls.validation import VALUE_LIMIT
@@ -113,12 +113,11 @@ def delete(arguments: Arguments) -> int:
         if condition is not None:
             conditional.delete(keys, arguments, condition)
             return 0
-        try:
-            result = keys.delete(arguments.key, w=arguments.w, timeout=arguments.timeout)
-        except kvclient.WrongType as error:
-            raise CommandError(notes.is_collection_text(arguments)) from error
+        result = keys.delete(arguments.key, w=arguments.w, timeout=arguments.timeout)
         interrupts.set_outcome("the key was deleted")
         print(f"deleted on {', '.join(sorted(result.acked_by))}, if it existed", flush=True)
+        if arguments.collection is None:
+            notes.after_delete(cast("kvclient.Keyspace", keys), arguments)
     if looks_like_pattern(os.fsdecode(arguments.key)):
         print("kvnode: note: the * was taken literally, not as a pattern", file=sys.stderr)
     return 0

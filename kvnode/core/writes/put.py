@@ -253,10 +253,6 @@ class Delete(_Overwrite):
     """Replaces a key's value with a tombstone."""
 
     is_explicit: bool = False
-    may_name_collection: bool = False
-    """Whether a user has chosen the key, and may have meant the collection of that name
-    (kvnode.core.requests.quorum.collection_check).
-    """
 
     is_tombstone = True
     frees_space = True

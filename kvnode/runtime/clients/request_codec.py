@@ -11,7 +11,7 @@ only when they change. An operation that names neither a level nor a region runs
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial, reduce
 from operator import attrgetter, or_
 
@@ -115,7 +115,7 @@ _OPERATIONS: tuple[tuple[int, type[Operation], Callable[[bytes, int], Operation]
 
 # These are copied because an attribute of the generated module is slow to look up.
 _IN_COLLECTION, _EXPLICIT = int(kv_pb2.IN_COLLECTION), int(kv_pb2.PUT_EXPLICIT)
-_CONDITIONAL, _DELETE = int(kv_pb2.PUT_CONDITIONAL), int(kv_pb2.PUT_DELETE)
+_CONDITIONAL = int(kv_pb2.PUT_CONDITIONAL)
 _NODES_ONLY = int(kv_pb2.PUT_JOIN | kv_pb2.PUT_REWRITE)
 _DIRECT, _EXPLAIN = int(kv_pb2.GET_DIRECT), int(kv_pb2.GET_EXPLAIN)
 
@@ -197,7 +197,6 @@ def decode_puts(
     is_forwarded: bool = False,
     keyspace_epochs: Sequence[int] = (),
     region: str | list[str] = "",
-    checked_deletes: Container[int] = (),
 ) -> tuple[list[ClientWrite], list[Failure]]:
     """Decode the writes of a frame. `region` is that of the whole frame, or of each write.
 
@@ -245,8 +244,6 @@ def decode_puts(
                 operation.prefers_first_replica = not is_forwarded
                 if spaces[space].flushed and not generation:
                     operation.suspect(write_id)
-            elif flags == _DELETE and type(operation) is Delete:
-                operation.may_name_collection = not is_forwarded or op_id in checked_deletes
             elif op_id in keep_expiry and type(operation) is Put:
                 operation.keeps_expiry = True
             writes.append(
@@ -296,9 +293,7 @@ def encode_forwards(
     for write in writes:
         operation = write.operation
         _, name, entry = decode_key(write.key)
-        if type(operation) is Delete and operation.may_name_collection:
-            message.checked_deletes.append(write.id)
-        elif type(operation) is Put and operation.keeps_expiry:
+        if type(operation) is Put and operation.keeps_expiry:
             columns.keep_expiry.append(write.id)
         flags = _FLAGS_OF[type(operation)] | operation.is_explicit * _EXPLICIT
         rows.append((

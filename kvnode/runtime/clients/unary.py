@@ -252,9 +252,7 @@ class UnaryCalls:
 
     async def _delete(self, data: bytes, context: Context) -> bytes:
         request = await parsed(kv_pb2.DeleteRequest, data, context)
-        is_plain = not (request.context or request.HasField("entry"))
-        delete = Delete(is_explicit=bool(request.context), may_name_collection=is_plain)
-        return await self._overwrite(request, delete, context)
+        return await self._overwrite(request, Delete(is_explicit=bool(request.context)), context)
 
     async def _increment(self, data: bytes, context: Context) -> bytes:
         request = await parsed(kv_pb2.IncrementRequest, data, context)

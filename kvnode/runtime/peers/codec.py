@@ -180,7 +180,6 @@ class PeerCodec:
                     forwards.keyspaces[:],
                     is_forwarded=True,
                     region=forwards.region[:] or "",
-                    checked_deletes={*forwards.checked_deletes},
                 )
                 if forwards.commit:
                     requests.forwards = _with_commits(requests.forwards, failures, forwards)

@@ -35,7 +35,7 @@ class Reason(StrEnum):
     WRONG_TYPE = "wrong_type"
     """The call needs a plain value, and has found a typed key."""
     IS_COLLECTION = "is_collection"
-    """A delete names no key, but a collection that has entries."""
+    """A node of 0.9.0 has refused the delete of an absent key that has a collection's name."""
     TOO_MANY_SIBLINGS = "too_many_siblings"
     """The write would exceed a limit of the record, so the siblings must be merged first."""
     FILL_INVALIDATED = "fill_invalidated"

@@ -15,7 +15,6 @@ from kvnode.core.messages.events import ClientGet, ClientWrite, Instant, Replica
 from kvnode.core.replica.replica import AppliedWrite
 from kvnode.core.requests.conditional.acceptor import KeyAcceptor
 from kvnode.core.requests.conditional.eligibility import Eligibility
-from kvnode.core.requests.quorum.collection_check import Scans
 from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.ring.changes import CreateKeyspace, DropKeyspace, changed
 from kvnode.core.ring.features import PeerLevels
@@ -229,6 +228,6 @@ Stored = Mapping[StorageKey, bytes | None]
 def coordinator_of(replica, fallback, limits, **arguments: Any) -> Coordinator:
     """Return a coordinator for tests of plain reads and writes."""
     acceptor = KeyAcceptor(replica, Eligibility(replica, lambda: False, list))
-    arguments |= {"enable_conditional": lambda _: "", "scans": Scans(None, None)}
+    arguments |= {"enable_conditional": lambda _: ""}
     arguments["levels"] = PeerLevels(replica.number, lambda: replica.topology)
     return Coordinator(replica, fallback, limits, acceptor=acceptor, **arguments)

@@ -40,7 +40,6 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.requests.conditional.acceptor import KeyAcceptor
 from kvnode.core.requests.conditional.proposer import KeyProposer
 from kvnode.core.requests.conditional.round import Phase
-from kvnode.core.requests.quorum.collection_check import Scans
 from kvnode.core.requests.quorum.commit_sender import Uplink
 from kvnode.core.requests.quorum.direct import DirectReader
 from kvnode.core.requests.quorum.explain import answer
@@ -105,7 +104,6 @@ class Coordinator:
         first_id: int,
         acceptor: KeyAcceptor,
         enable_conditional: Callable[[Instant], str],
-        scans: Scans,
         levels: PeerLevels,
     ) -> None:
         self._replica = replica
@@ -119,7 +117,7 @@ class Coordinator:
         )  # fmt: skip
         self._writes = WriteCoordinator(
             self._ops, replica, fallback, self.conditional, limits,
-            cluster_key=cluster_key, read=read, scans=scans, levels=levels,
+            cluster_key=cluster_key, read=read, levels=levels,
         )  # fmt: skip
         self._hedging = Hedging(limits)
         self._reads: dict[StorageKey, int] = {}

@@ -52,7 +52,6 @@ from kvnode.core.replica.replica import (
 )
 from kvnode.core.replica.space import no_space
 from kvnode.core.requests.conditional.proposer import KeyProposer
-from kvnode.core.requests.quorum.collection_check import CollectionCheck, Scans
 from kvnode.core.requests.quorum.commit_sender import CommitSender, PreparedCommit
 from kvnode.core.requests.quorum.forwards import Forwards
 from kvnode.core.requests.quorum.operations import Operations
@@ -71,7 +70,6 @@ from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.operation import FutureRecord, InvalidWrite, RemoteRecord
-from kvnode.core.writes.put import Delete
 from kvproto.formats.reasons import Reason
 
 _BATCH_MAX = 128
@@ -95,7 +93,7 @@ class WriteCoordinator:
     """Applies each incoming write locally and starts its replication, or forwards or refuses it."""
 
     __slots__ = (
-        "_collections", "_fallback", "_levels", "_limits", "_ops", "_proposer", "_read",
+        "_fallback", "_levels", "_limits", "_ops", "_proposer", "_read",
         "_replica", "commits", "forwards", "replication",
     )  # fmt: skip
 
@@ -109,7 +107,6 @@ class WriteCoordinator:
         *,
         cluster_key: bytes,
         read: Callable[[ClientGet, Then], None],
-        scans: Scans,
         levels: PeerLevels,
     ) -> None:
         self._ops = ops
@@ -118,7 +115,6 @@ class WriteCoordinator:
         self._proposer = proposer
         self._limits, self._levels = limits, levels
         self._read = read
-        self._collections = CollectionCheck(ops, replica, scans, read=read, start=self.start)
         self.forwards = Forwards(ops, start=self.start, has_space=self._has_space)
         self.replication = Replication(ops, replica, limits, cluster_key)
         self.commits = CommitSender(ops, replica, self.replication, prepare=self._prepare_commit)
@@ -189,8 +185,6 @@ class WriteCoordinator:
             self._refuse(origin, write, why)
         elif replica.proofs.lost.reports and not write.remote and self._may_need_lost(write):
             self._read_first(origin, write)
-        elif type(operation) is Delete and self._is_checked_first(origin, write, operation, route):
-            pass
         elif not (route.can_meet_w and self._ops.reachable >= route.peers) and (
             failure := self._quorum_refusal(write, route, self._ops.nearest(route.counted))
         ):
@@ -215,13 +209,6 @@ class WriteCoordinator:
         else:
             return applied
         return None
-
-    def _is_checked_first(
-        self, origin: int, write: ClientWrite, delete: Delete, route: WriteRoute
-    ) -> bool:
-        return delete.may_name_collection and self._collections.holds_back(
-            origin, write, is_connected=self._ops.reachable >= route.peers
-        )
 
     def _may_need_lost(self, write: ClientWrite) -> bool:
         """Return whether a write depends on a record that this replica lacks and may have lost."""

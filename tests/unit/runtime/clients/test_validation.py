@@ -99,7 +99,7 @@ def test_default_ttl_starts_at_the_writes_timestamp() -> None:
 def test_a_delete_has_no_value_and_never_expires() -> None:
     columns = puts(keyspace=[0], flags=[kv_pb2.PUT_DELETE])
     (found,), _ = decode_puts(validator(WIDE), columns, ["mortal"])
-    assert found.operation == Delete(may_name_collection=True)
+    assert found.operation == Delete()
 
 
 @pytest.mark.parametrize(
@@ -305,12 +305,11 @@ def test_forwarded_writes_round_trip() -> None:
         put("three", key=encode_key("default", b"room", b"k")),
         put("three", seen=context("a3", single=("b7",)), is_explicit=True),
         put("kept", b"v")._replace(id=77, operation=Put(b"v", 5, keeps_expiry=True)),
-        put("four", b"", is_delete=True)._replace(operation=Delete(may_name_collection=True)),
+        put("four", b"", is_delete=True),
     ]
     message = peer_pb2.Forwards()
     known = validator(WIDE)
     encode_forwards(known, message, sent)
-    assert message.checked_deletes == [sent[-1].id]
     found, failures = decode_puts(known, message.puts, list(message.keyspaces))
     assert failures == []
     assert [one.keyspace for one in found] == [one.keyspace for one in sent]
