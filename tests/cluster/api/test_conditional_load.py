@@ -21,7 +21,6 @@ from tests.support.measurements import report_measurements
 from tests.support.processes import measured_node
 from tests.support.processes.nodes import until, wait_for_topology
 from tests.support.scale import is_soak, lasting, scaled, soak_bound
-from tests.support.tiers import long_except
 from tests.support.workloads.conditional_load import STUCK_S, TIMEOUT_S, busiest_proposer, calling
 
 pytestmark = pytest.mark.slow
@@ -183,7 +182,8 @@ def test_no_number_is_given_twice_while_nodes_are_killed_in_turn(nodes, space):
     soak_bound("the longest call, s", callers.longest_s, at_most=1)
 
 
-@pytest.mark.parametrize("fault", long_except(["healthy", "killed"], "killed"))
+@pytest.mark.long
+@pytest.mark.parametrize("fault", ["healthy", "killed"])
 def test_eight_workers_claim_every_job_once(nodes, db, space, fault):
     jobs = {b"job%06d" % number: b"%d" % number for number in range(lasting(80, soak_s=10_000))}
     db.keyspace(space).collection("jobs").put_many(list(jobs.items()))

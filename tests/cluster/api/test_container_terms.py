@@ -11,6 +11,7 @@ import kvclient
 from kvclient import Unavailable, Uncertain
 from kvclient.testing import Cluster
 from tests.support.processes.nodes import until
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -65,6 +66,7 @@ def test_a_cart_can_be_changed_and_shown_on_both_sides_of_a_network_partition(ki
         assert dict(db.hash(key).items(r=3)) == {b"a": b"1", b"b": b"1"}
 
 
+@pytest.mark.long
 def test_concurrent_writes_with_a_ttl_keep_it_through_a_kill_and_expire_with_their_key(kit):
     def fill(number):
         with kit.client(timeout=30) as db:
@@ -106,7 +108,7 @@ KEEPING = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("kind", KEEPING)
+@pytest.mark.parametrize("kind", long_except(KEEPING, "hash", "list"))
 def test_with_keep_ttl_every_write_sets_a_missing_ttl_and_keeps_an_existing_one(kit, kind):
     with kit.client(timeout=30) as db:
         without, having = (getattr(db.as_json(), kind)(key) for key in ("without", "having"))
@@ -129,6 +131,7 @@ def test_an_increment_that_renews_the_ttl_shares_no_write_with_those_that_keep_i
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_the_window_of_steady_callers_on_different_nodes_ends_although_one_is_killed(kit):
     def hit(db):
         return [db.hash("hits").incr("n", ttl=600, keep_ttl=True) for _ in range(20)]
@@ -189,7 +192,7 @@ LATER_WRITES = {
 }
 
 
-@pytest.mark.parametrize("kind", ["hash", "sorted_set"])
+@pytest.mark.parametrize("kind", long_except(["hash", "sorted_set"], "sorted_set"))
 def test_a_resolved_write_that_was_never_applied_yields_to_later_ones(kit, kind):
     results = {}
     with kit.client(timeout=30) as db:
@@ -215,6 +218,7 @@ def test_a_list_can_be_read_from_its_only_replica(kit):
         assert (db.list("jobs").range(r=1), db.list("jobs").length(r=1)) == ([b"a", b"b"], 2)
 
 
+@pytest.mark.long
 def test_wrong_clocks_of_a_client_and_a_node_lose_no_typed_write(kit, monkeypatch):
     for name in ("time", "time_ns"):
         real = getattr(time, name)

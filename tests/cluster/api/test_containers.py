@@ -51,6 +51,7 @@ def test_replies_and_errors_become_python_values(db):
         db.keyspace("nowhere").run_commands([("GET", "k")])
 
 
+@pytest.mark.long
 def test_only_one_of_concurrent_pops_gets_a_field_or_a_member(db):
     with ThreadPoolExecutor(6) as pool:
         for container, value in ((db.hash("taken"), b"v"), (db.sorted_set("ranked"), 1.0)):

@@ -9,6 +9,7 @@ import pytest
 import kvclient
 from kvclient.testing import Cluster
 from tests.support.processes.nodes import Nodes
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -90,6 +91,7 @@ def test_only_the_increments_of_a_field_that_overflow_fail(cluster) -> None:
     assert [type(each) for each in found[3:]] == [kvclient.InvalidRequest] * 3
 
 
+@pytest.mark.long
 def test_short_lived_clients_do_not_make_a_counter_larger(cluster) -> None:
     def count():
         with kvclient.Client(cluster.node("n1").address, timeout=30) as db:
@@ -101,7 +103,7 @@ def test_short_lived_clients_do_not_make_a_counter_larger(cluster) -> None:
     assert later_size < 3 * size
 
 
-@pytest.mark.parametrize("ttl", [None, 60])
+@pytest.mark.parametrize("ttl", long_except([None, 60], 60))
 def test_concurrent_clients_of_a_healthy_cluster_get_distinct_numbers(trio: Nodes, ttl) -> None:
     """Each client is new, so it has no connection yet to the first replica of most keys."""
     keys = [f"ticket:{ttl}:{number}" for number in range(4)]

@@ -16,6 +16,7 @@ from kvclient.testing import Cluster, KitError
 from kvclient.testing.call_faults.outcomes import Outcome
 from kvclient.testing.call_faults.reports import naming_the_fault
 from tests.support.processes.nodes import until
+from tests.support.tiers import long_except
 from tests.support.web_client import TestClient
 
 pytestmark = pytest.mark.slow
@@ -107,6 +108,7 @@ def test_a_retry_loop_that_catches_everything_ends(kit, db):
     assert after_crashes(kit, db, work) == ["", "a"]
 
 
+@pytest.mark.long
 def test_the_lock_of_a_crashed_block_stays_until_it_expires(kit, db):
     is_taken = []
     for fault in kit.each_fault(crashes=True):
@@ -131,6 +133,7 @@ def test_the_lock_of_a_crashed_block_is_not_renewed(kit, db):
             lease.release()
 
 
+@pytest.mark.long
 def test_a_block_that_waits_for_its_crashed_thread_ends(kit, db):
     def work():
         def put():
@@ -155,6 +158,7 @@ def test_a_pool_that_a_crashed_block_has_used_still_works(kit, db):
         assert stored(db) == "bc"
 
 
+@pytest.mark.long
 def test_a_batch_after_a_crashed_block_is_still_sent_while_its_input_is_read(kit, db):
     def items():
         yield from ((f"key{number}", b"v") for number in range(2_000))
@@ -165,6 +169,7 @@ def test_a_batch_after_a_crashed_block_is_still_sent_while_its_input_is_read(kit
     assert db.count("key") == 2_000
 
 
+@pytest.mark.long
 def test_tasks_that_outlive_a_crashed_block_stay_dead(kit, db):
     async def run():
         async def late():
@@ -217,7 +222,7 @@ def test_a_task_that_waits_for_its_crashed_task_ends(kit, db):
     asyncio.run(run())
 
 
-@pytest.mark.parametrize("path", ["/sync", "/async"])
+@pytest.mark.parametrize("path", long_except(["/sync", "/async"], "/async"))
 def test_fastapi_crashes_and_then_runs_again(kit, db, path):
     app, other = FastAPI(), kit.async_client()
 
@@ -277,6 +282,7 @@ with Cluster(1) as kit, kit.client() as db:
 """
 
 
+@pytest.mark.long
 def test_django_crashes_and_then_runs_again(tmp_path):
     (script := tmp_path / "site_of_django.py").write_text(DJANGO_SITE)
     subprocess.run([sys.executable, script], check=True, timeout=120)

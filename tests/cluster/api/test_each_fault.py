@@ -13,6 +13,7 @@ from kvclient import KVError, LockLost, PartialFailure, Timeout, Unavailable, Un
 from kvclient.testing import Cluster, KitError
 from kvclient.testing.call_faults.outcomes import Outcome
 from kvclient.testing.call_faults.reports import naming_the_fault
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -60,7 +61,7 @@ def error_of(call, *arguments):
     return None
 
 
-@pytest.mark.parametrize("name", WRITES)
+@pytest.mark.parametrize("name", long_except(WRITES, "put", "incr", "put_if"))
 def test_a_write_has_the_effect_that_its_outcome_states(kit, db, name):
     (write, is_visible), found = WRITES[name], {}
     for fault in kit.each_fault():
@@ -72,7 +73,7 @@ def test_a_write_has_the_effect_that_its_outcome_states(kit, db, name):
     assert found == OF_A_WRITE
 
 
-@pytest.mark.parametrize("method", ["get", "get_latest"])
+@pytest.mark.parametrize("method", long_except(["get", "get_latest"], "get"))
 def test_a_read_is_refused_or_times_out(kit, db, method):
     errors = []
     for fault in kit.each_fault():
@@ -120,6 +121,7 @@ def test_resolve_applies_a_write_exactly_once(kit, db):
         assert (number, db.next_number("k")) == (1, 2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fill", "take", "taken"),
     [
@@ -189,6 +191,7 @@ def test_a_lost_lease_is_free_for_another_holder(kit, db):
     assert (errors, overtaken) == ({None, Unavailable, Uncertain, LockLost}, [True])
 
 
+@pytest.mark.long
 def test_each_call_of_any_thread_and_client_fails_although_keys_are_random(kit):
     def put(_):
         with kit.client() as own:
@@ -208,6 +211,7 @@ def test_a_submitted_method_has_the_line_that_submitted_it(kit, db):
     assert f"test_each_fault.py:{sys._getframe().f_lineno - 1}" in str(fault)
 
 
+@pytest.mark.long
 def test_calls_of_concurrent_tasks_fail(kit):
     async def run():
         async with kit.async_client() as db:

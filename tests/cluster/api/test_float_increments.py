@@ -47,6 +47,7 @@ def test_increments_of_both_sides_of_a_network_partition_add_up(kit):
         assert dict(db.hash(key).items()) == {b"whole": b"13.5", b"parts": b"10.75", b"new": b"3.5"}
 
 
+@pytest.mark.long
 def test_concurrent_increments_through_different_nodes_count_once_although_one_is_killed(kit):
     def add(db):
         for step in range(40):
@@ -65,6 +66,7 @@ def test_concurrent_increments_through_different_nodes_count_once_although_one_i
         )
 
 
+@pytest.mark.long
 def test_concurrent_increments_of_redis_clients_on_different_nodes_add_up(kit):
     def add(address):
         with redis.Redis.from_url(f"redis://{address}") as connection:

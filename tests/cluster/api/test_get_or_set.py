@@ -35,6 +35,7 @@ with kvclient.Client(sys.argv[1], timeout=60) as db:
 """
 
 
+@pytest.mark.long
 def test_one_waiting_process_computes_after_the_computing_one_is_killed(trio):
     def start(mode):
         command, pipe = [sys.executable, "-c", CALLER, trio.seeds, mode], subprocess.PIPE

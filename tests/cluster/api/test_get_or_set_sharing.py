@@ -8,12 +8,14 @@ from contextlib import ExitStack
 
 import pytest
 
+from tests.support.tiers import long_except
+
 pytestmark = pytest.mark.slow
 
 READERS, READS = 12, 3
 
 
-@pytest.mark.parametrize("is_collection", [False, True], ids=["delete", "clear"])
+@pytest.mark.parametrize("is_collection", long_except([False, True], True), ids=["delete", "clear"])
 def test_waiters_share_computations_and_get_no_outdated_result(trio, is_collection):
     source = acknowledged = 0
     computed = []

@@ -58,6 +58,7 @@ def test_update_writes_names_that_are_also_options(db):
         assert (handle.copy(), handle.ttl()) == (row, math.inf)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("own", "given"), [(str.encode, str), (str, str.encode)])
 def test_set_operations_agree_with_in_for_str_and_bytes(db, own, given):
     view = db.as_text() if own is str else db

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import kvclient
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -84,7 +85,7 @@ def public(cls):
     return {name for name in dir(cls) if not name.startswith("_")}
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", long_except(KINDS, "hash", "set"))
 def test_a_handle_does_what_its_built_in_type_does(db, kind):
     contents, uses, lacking = KINDS[kind]
     for number, use in enumerate(uses):

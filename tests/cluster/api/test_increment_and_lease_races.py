@@ -12,6 +12,7 @@ import uvloop
 from kvclient import Client, ConditionFailed, KVError, LockLost, LockTimeout
 from kvclient.testing import Cluster
 from kvclient.testing.call_faults.reports import naming_the_fault
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -84,7 +85,7 @@ def test_a_real_network_partition_repeats_the_numbers_of_the_merging_increments(
                 assert take(other) == first, name
 
 
-@pytest.mark.parametrize("name", MERGING)
+@pytest.mark.parametrize("name", long_except(MERGING, "incr"))
 def test_concurrent_increments_get_the_same_number_and_both_count(kit, db, name):
     repeated = 0
     for outcome, numbers in races(kit, lambda: in_threads(lambda _: MERGING[name](db))):
@@ -94,7 +95,7 @@ def test_concurrent_increments_get_the_same_number_and_both_count(kit, db, name)
     assert repeated == 2
 
 
-@pytest.mark.parametrize("name", CONDITIONAL)
+@pytest.mark.parametrize("name", long_except(CONDITIONAL, "next_number"))
 def test_conditional_increments_never_get_the_same_number(kit, db, name):
     found = [*races(kit, lambda: in_threads(lambda _: CONDITIONAL[name](db)))]
     assert len(found) > 2 and all(sorted(numbers) == [1, 2] for _, numbers in found)
@@ -109,6 +110,7 @@ def test_the_increments_of_tasks_get_the_same_number(kit, run):
     assert ("missed increment", [1, 1]) in [*races(kit, lambda: run(take_two()))]
 
 
+@pytest.mark.long
 def test_an_increment_misses_only_concurrent_increments_of_its_own_counter(kit, db):
     lock = threading.Lock()
 
@@ -121,6 +123,7 @@ def test_an_increment_misses_only_concurrent_increments_of_its_own_counter(kit, 
         assert outcomes == {None, "held back"}
 
 
+@pytest.mark.long
 def test_a_missed_increment_leaves_the_earlier_ones_in_the_result(kit, db):
     def run():
         with suppress(KVError):
@@ -169,6 +172,7 @@ def test_a_thread_writes_after_its_successor_unless_tokens_are_checked(kit, db, 
     assert late_writes(kit, run, checks_tokens=checks_tokens) == (2, 0 if checks_tokens else 2)
 
 
+@pytest.mark.long
 @LOOPS
 @pytest.mark.parametrize("checks_tokens", [False, True])
 def test_a_task_writes_after_its_successor_unless_tokens_are_checked(kit, run, checks_tokens):
@@ -196,6 +200,7 @@ def lost_updates(kit, db, append):
     return sum(any(name and name not in db.get("names") for name in names) for _, names in found)
 
 
+@pytest.mark.long
 def test_checking_the_remaining_time_does_not_protect_a_put(kit, db):
     def append(name, lease):
         names = db.get("names") or b""
@@ -205,6 +210,7 @@ def test_checking_the_remaining_time_does_not_protect_a_put(kit, db):
     assert lost_updates(kit, db, append) == 2
 
 
+@pytest.mark.long
 def test_a_conditional_write_keeps_a_former_holder_out(kit, db):
     def append(name, _):
         if latest := db.get_latest("names"):
@@ -229,6 +235,7 @@ def test_a_paused_holder_learns_that_its_lock_is_lost(kit, db):
         assert sorted(ends) == [first, ("released", True)] and db.get_latest("lock") is None
 
 
+@pytest.mark.long
 def test_nobody_is_paused_in_a_lock_that_no_other_caller_wants(kit, db):
     def work(name):
         with db.lock(b"lock " + name):
@@ -237,6 +244,7 @@ def test_nobody_is_paused_in_a_lock_that_no_other_caller_wants(kit, db):
     assert {outcome for outcome, _ in races(kit, lambda: in_threads(work))} == {None, "held back"}
 
 
+@pytest.mark.long
 def test_a_paused_computation_runs_twice_and_one_result_is_stored(kit, db):
     def run():
         def get(name):
@@ -252,6 +260,7 @@ def test_a_paused_computation_runs_twice_and_one_result_is_stored(kit, db):
     assert "paused" in twice
 
 
+@pytest.mark.long
 def test_a_paused_worker_repeats_a_job_that_is_then_removed_once(kit, db):
     def work(_):
         with suppress(LockTimeout, LockLost, ConditionFailed), db.lock("lock", wait=0):
@@ -276,7 +285,10 @@ def test_a_paused_worker_repeats_a_job_that_is_then_removed_once(kit, db):
 
 @pytest.mark.parametrize(
     ("outcome", "facts"),
-    [("missed increment", ["incr('ids')", "1 instead of 2"]), ("paused", ["paused", "'guard'"])],
+    [
+        pytest.param("missed increment", ["incr('ids')", "1 instead of 2"], marks=pytest.mark.long),
+        ("paused", ["paused", "'guard'"]),
+    ],
 )
 def test_the_report_names_the_race_which_can_run_alone(kit, db, outcome, facts):
     def work(_):

@@ -216,6 +216,7 @@ def test_replication_factor_can_be_raised_and_lowered_under_load(
         db.wait_converged(60)
 
 
+@pytest.mark.long
 def test_quorum_change_survives_node_kills_and_can_be_cancelled(
     cluster: Callable[..., Nodes],
 ) -> None:

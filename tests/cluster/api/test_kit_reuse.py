@@ -97,6 +97,7 @@ def test_reset_deletes_every_kind_of_data_under_an_open_client(kit, db):
 
 
 @slow
+@pytest.mark.long
 def test_writes_through_all_nodes_right_after_emptying_are_kept(kit, db):
     with ThreadPoolExecutor() as pool:
         for _ in range(10):
@@ -108,7 +109,7 @@ def test_writes_through_all_nodes_right_after_emptying_are_kept(kit, db):
 
 
 @slow
-@pytest.mark.parametrize("seconds", [40, 86_400])
+@pytest.mark.parametrize("seconds", long_except([40, 86_400], 86_400))
 def test_reset_turns_the_time_back(kit, db, seconds):
     kit.advance(seconds)
     fill_empty(db)
@@ -146,9 +147,7 @@ FAULTS = {
 
 
 @slow
-@pytest.mark.parametrize(
-    "fault", long_except(FAULTS, "processes", "all disks", "network", "machines")
-)
+@pytest.mark.parametrize("fault", long_except(FAULTS, "processes", "network"))
 def test_reset_undoes_faults(kit, db, fault):
     fill_empty(db)
     FAULTS[fault](kit)
@@ -210,6 +209,7 @@ def test_advance_ends_ttls_and_leases_on_every_node(kit, db, seconds):
 
 
 @slow
+@pytest.mark.long
 def test_advance_reaches_stopped_and_isolated_nodes(kit, db):
     db.put("k", b"v", ttl=600, w=3)
     kit.kill("n1")
@@ -285,6 +285,7 @@ with kvclient.Client() as db:
 
 
 @slow
+@pytest.mark.long
 def test_an_application_in_a_subprocess_follows_cuts_resets_and_time(kit, db):
     with subprocess.Popen(
         [sys.executable, "-c", APPLICATION],

@@ -96,6 +96,7 @@ def test_the_kit_finds_a_blind_retry_of_modify(kit, resolves):
     assert wrong == ([] if resolves else ["uncertain until the timeout, and applied"])
 
 
+@pytest.mark.long
 def test_a_clear_that_fails_halfway_does_not_claim_that_it_had_no_effect(kit):
     outcomes, left = set(), set()
     with kit.client() as db:

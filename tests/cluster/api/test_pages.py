@@ -48,7 +48,10 @@ def db(trio):
 
 
 @both_clients
-@pytest.mark.parametrize("size", [3, *(pytest.param(x, marks=pytest.mark.slow) for x in (1, 4, 6))])
+@pytest.mark.parametrize(
+    "size",
+    [3, *(pytest.param(x, marks=[pytest.mark.slow, pytest.mark.long]) for x in (1, 4, 6))],
+)
 @pytest.mark.usefixtures("db")
 async def test_pages_have_the_rows_of_a_loop_and_the_last_has_no_token(trio, client_class, size):
     async with opened(client_class, trio.seeds) as db:

@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from tests.support.processes.nodes import environment
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -51,7 +52,7 @@ def run_pytest(folder, source, *options):
     )
 
 
-@pytest.mark.parametrize("is_kept", [False, True])
+@pytest.mark.parametrize("is_kept", long_except([False, True], True))
 def test_a_failed_test_shows_errors_exits_and_where_kept_logs_are(tmp_path, is_kept):
     directory = "pathlib.Path('kept').absolute()" if is_kept else None
     output = run_pytest(tmp_path, FAILING.format(directory=directory)).stdout
@@ -65,7 +66,7 @@ def test_a_failed_test_shows_errors_exits_and_where_kept_logs_are(tmp_path, is_k
 
 
 @pytest.mark.parametrize("options", [[], ["-p", "xdist", "-n", "1"]], ids=["alone", "xdist"])
-@pytest.mark.parametrize("progress_s", [0, 3_600])
+@pytest.mark.parametrize("progress_s", long_except([0, 3_600], 0))
 def test_a_passed_test_shows_its_rounds_and_a_long_one_its_progress(tmp_path, options, progress_s):
     done = run_pytest(tmp_path, PASSING.format(progress_s=progress_s), "-q", *options)
     *_, summary, last = done.stdout.splitlines()

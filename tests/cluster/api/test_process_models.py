@@ -48,7 +48,7 @@ _UNRELATED = re.compile(r"as root|superuser|security_error")
 
 @pytest.mark.parametrize(
     "row",
-    long_except(_ROWS, "gunicorn-sync", "gunicorn-gevent", "uvicorn", "uwsgi", "celery-prefork"),
+    long_except(_ROWS, "gunicorn-gevent", "uwsgi", "celery-prefork"),
 )
 def test_application_survives_a_node_and_exits_cleanly(survivors, tmp_path, row):
     if row == "uwsgi" and find_spec("pyuwsgi") is None:
@@ -223,10 +223,12 @@ def _uwsgi(folder, source, *options):
         ([], 0),
         (["processes = 3"], 2),
         (["master = true"], 1),
-        (["master = true", f"{_HOOKS} = false"], 1),
-        (["master = true", f"{_HOOKS} = true", f"{_HOOKS} = Off"], 1),
+        pytest.param(["master = true", f"{_HOOKS} = false"], 1, marks=pytest.mark.long),
+        pytest.param(
+            ["master = true", f"{_HOOKS} = true", f"{_HOOKS} = Off"], 1, marks=pytest.mark.long
+        ),
         (["master = true", f"{_HOOKS} = true"], 1),
-        (["master = false", "processes = 2"], 1),
+        pytest.param(["master = false", "processes = 2"], 1, marks=pytest.mark.long),
         pytest.param([_AFTER_FORK], 0, marks=_BEFORE_3_13),
         pytest.param([_AFTER_FORK, "processes = 2"], 1, marks=_BEFORE_3_13),
     ],

@@ -14,6 +14,7 @@ from kvclient import ConditionFailed, KVError
 from kvclient.testing import Cluster
 from kvclient.testing.call_faults import requests
 from kvclient.testing.call_faults.reports import naming_the_fault
+from tests.support.tiers import long_except
 from tests.support.web_client import TestClient
 
 pytestmark = pytest.mark.slow
@@ -69,11 +70,12 @@ def results(kit, db, run):
 WITH_LOST_UPDATES = [b"ab", b"ba", b"ab", b"a", b"b", b"ab", b"ba"]
 
 
-@pytest.mark.parametrize("start", [in_threads, in_a_pool])
+@pytest.mark.parametrize("start", long_except([in_threads, in_a_pool], in_threads))
 def test_each_call_of_each_thread_is_held_back_in_a_fixed_order(kit, db, start):
     assert results(kit, db, lambda: start(lambda name: append(db, name))) == WITH_LOST_UPDATES
 
 
+@pytest.mark.long
 def test_a_call_is_held_back_for_a_thread_that_starts_later(kit, db):
     found = results(kit, db, lambda: in_threads(lambda name: append(db, name), pause_s=0.1))
     assert found == WITH_LOST_UPDATES
@@ -166,12 +168,16 @@ def with_a_spin_lock(db):
 
 @pytest.mark.parametrize(
     "make",
-    [
+    long_except(
+        [
+            with_a_python_lock,
+            lambda db: with_a_lock(db, lambda: db.lock("lock", wait=0.01)),
+            with_a_retry_loop,
+            with_a_spin_lock,
+        ],
         with_a_python_lock,
-        lambda db: with_a_lock(db, lambda: db.lock("lock", wait=0.01)),
         with_a_retry_loop,
-        with_a_spin_lock,
-    ],
+    ),
     ids=["threading.Lock", "lock", "retry loop", "spin lock"],
 )
 def test_code_that_excludes_the_race_passes(kit, db, make):
@@ -179,6 +185,7 @@ def test_code_that_excludes_the_race_passes(kit, db, make):
     assert len(found) > 4 and {*found} <= {b"ab", b"ba"}
 
 
+@pytest.mark.long
 def test_tasks_with_a_lock_pass_also_if_they_use_the_sync_client(kit, db):
     async def add(other, lock, name):
         async with lock:
@@ -194,7 +201,7 @@ def test_tasks_with_a_lock_pass_also_if_they_use_the_sync_client(kit, db):
     assert {*results(kit, db, lambda: asyncio.run(run()))} == {b"ab"}
 
 
-@pytest.mark.parametrize("how", ["polls", "blocks", "sleeps"])
+@pytest.mark.parametrize("how", long_except(["polls", "blocks", "sleeps"], "polls"))
 def test_a_caller_that_waits_for_the_held_call_lets_it_go_on(kit, db, how):
     def run():
         def work(name):

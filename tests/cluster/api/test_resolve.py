@@ -97,9 +97,7 @@ def uncertain(call, *arguments, **options):
     return caught.value
 
 
-@pytest.mark.parametrize(
-    "name", long_except(WRITES, "put", "large", "delete", "touch", "incr", "update")
-)
+@pytest.mark.parametrize("name", long_except(WRITES, "put", "incr", "update"))
 def test_resolve_returns_the_result_of_a_write_that_is_applied_once(kit, db, name):
     write, read, expected = WRITES[name]
     for fault in kit.each_fault():
@@ -143,7 +141,7 @@ def test_the_async_client_resolves_increments_updates_and_the_items_of_a_batch(k
     asyncio.run(check())
 
 
-@pytest.mark.parametrize("fault", ["cut", "drop_replies"])
+@pytest.mark.parametrize("fault", long_except(["cut", "drop_replies"], "drop_replies"))
 def test_resolved_writes_count_once_and_leave_later_ones_alone(db, route, distant, fault):
     db.put_many(dict.fromkeys(["deleted", "touched"], b"old"))
     getattr(route, fault)()

@@ -69,10 +69,12 @@ def test_clients_that_conftest_imports_use_the_shared_cluster(run):
     assert run(*LOADER, "-Werror", **files).strip().splitlines()[-1].count("= 4 passed in") == 1
 
 
+@pytest.mark.long
 def test_a_test_file_can_enable_the_plugin_after_its_imports(run):
     assert "= 4 passed" in run(*LOADER, app=APPLICATION, test_it=TESTS + ENABLE)
 
 
+@pytest.mark.long
 def test_each_xdist_worker_has_its_own_cluster(run):
     files = {"conftest": ENABLE, "app": APPLICATION, "test_it": TESTS}
     assert "= 4 passed in" in run(*LOADER, "-p", "xdist", "-n", "2", **files)

@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from kvclient.testing import Cluster
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -96,7 +97,9 @@ def own():
         yield cluster
 
 
-@pytest.mark.parametrize("tests", [AT_IMPORT, AT_RUN_TIME], ids=["at import", "at run time"])
+@pytest.mark.parametrize(
+    "tests", long_except([AT_IMPORT, AT_RUN_TIME], AT_IMPORT), ids=["at import", "at run time"]
+)
 def test_a_test_fails_before_it_writes_to_the_developers_cluster(own, tmp_path, tests):
     (tmp_path / "pytest.ini").write_text("[pytest]\nshared_kvcluster = nodes = 1\n")
     (tmp_path / "env_file.py").write_text(DOTENV.format(own.seeds))

@@ -97,7 +97,7 @@ def one_write(app, name):
             assert_indexed(app.db, "1", "abc")
 
 
-@pytest.mark.parametrize("name", long_except(WRITES, "first use", "new values", "delete"))
+@pytest.mark.parametrize("name", long_except(WRITES, "new values"))
 def test_a_write_that_fails_or_crashes_leaves_the_index_right(app, name):
     one_write(app, name)
 
@@ -207,10 +207,9 @@ RACES = {
     "new order": partial(beside_a_query, history=[B, A, post("a", 2)], writes=[post("a", 3)]),
     "kept value": partial(beside_a_query, history=[post("ab")], writes=[A], stays=True),
 }
-IN_CI = "two writers", "A, B, A", "create, delete, slow create"
 
 
-@pytest.mark.parametrize("name", long_except(RACES, *IN_CI))
+@pytest.mark.parametrize("name", long_except(RACES, "A, B, A"))
 def test_the_promises_hold_in_a_race(app, name):
     RACES[name](app)
 
@@ -296,16 +295,13 @@ def query_returns_a_record_for_each_entry(patch):
     patch.setattr(query.Query, "_matches", matches)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("plant", "scenario", "symptom"),
     [
         (cleanup_ignores_running_writes, RACES["create"], "missing"),
-        pytest.param(
-            entry_names_are_not_unique, RACES["A, B, A"], "missing", marks=pytest.mark.long
-        ),
-        pytest.param(
-            slow_writer_trusts_its_entries, RACES["A, B, slow A"], "missing", marks=pytest.mark.long
-        ),
+        (entry_names_are_not_unique, RACES["A, B, A"], "missing"),
+        (slow_writer_trusts_its_entries, RACES["A, B, slow A"], "missing"),
         (query_trusts_the_entries, partial(one_write, name="new values"), "mismatch"),
         (query_returns_a_record_for_each_entry, partial(one_write, name="new order"), "duplicate"),
     ],

@@ -9,6 +9,7 @@ from kvclient.testing import Cluster
 from kvclient.testing.call_faults import tears
 from kvclient.testing.call_faults.outcomes import Outcome
 from kvnode.redis.values.commits import COMMIT_BYTES_MAX, COMMIT_WRITES_MAX
+from tests.support.tiers import long_except
 
 slow = pytest.mark.slow
 
@@ -91,7 +92,7 @@ ATOMIC = {
 
 
 @slow
-@pytest.mark.parametrize("name", ATOMIC)
+@pytest.mark.parametrize("name", long_except(ATOMIC, "a full commit", "a script", "a short trim"))
 def test_a_write_in_one_commit_has_no_torn_round(kit, db, name):
     fill, write, before, after = ATOMIC[name]
     found = states(kit, db, fill, write)
@@ -111,7 +112,7 @@ TORN = {
 
 
 @slow
-@pytest.mark.parametrize("name", TORN)
+@pytest.mark.parametrize("name", long_except(TORN, "sorted set", "list"))
 def test_a_write_in_several_steps_has_a_round_with_only_the_first(kit, db, name):
     fill, write, torn = TORN[name]
     for fault in kit.each_fault(only=5):
@@ -192,7 +193,7 @@ def test_a_command_on_several_keys_tears_only_if_their_replicas_differ(kit, db):
 
 
 @slow
-@pytest.mark.parametrize("count", [1, 1_030])
+@pytest.mark.parametrize("count", long_except([1, 1_030], 1))
 def test_resolve_completes_a_push_and_stores_each_item_once(kit, db, count):
     items = [b"%d" % number for number in range(count)]
     for fault in kit.each_fault():

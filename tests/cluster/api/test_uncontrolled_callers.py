@@ -18,6 +18,7 @@ from kvclient import KVError
 from kvclient.testing import Cluster, KitError
 from kvclient.testing.call_faults.reports import naming_the_fault
 from tests.support.processes.nodes import environment
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -86,7 +87,9 @@ async def with_a_pool(_, db):
 
 
 @LOOPS
-@pytest.mark.parametrize("start", [with_gather, with_a_task_group, with_to_thread, with_a_pool])
+@pytest.mark.parametrize(
+    "start", long_except([with_gather, with_a_task_group, with_to_thread, with_a_pool], with_gather)
+)
 def test_the_callers_of_any_event_loop_race(kit, db, run, start):
     async def main():
         async with kit.async_client() as other:
@@ -195,6 +198,7 @@ with Cluster(1) as kit, kit.client() as db:
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "program",
     [LOOP_IMPORTED_IN_THE_BLOCK, PATCHED_BY_GEVENT],

@@ -70,6 +70,7 @@ def test_simultaneous_updates_of_one_client_need_no_more_requests_than_a_loop(tr
     asyncio.run(add_together())
 
 
+@pytest.mark.long
 def test_simultaneous_updates_of_many_threads_all_succeed(trio):
     with trio.client(timeout=60) as db, ThreadPoolExecutor(200) as pool:
         add = partial(db.as_json().update, "threads", merge=merge_sets)

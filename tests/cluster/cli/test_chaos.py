@@ -83,6 +83,7 @@ def test_chaos_run_reports_faults_and_a_verdict_that_its_history_confirms(tmp_pa
     assert verdict.is_sound
 
 
+@pytest.mark.long
 def test_load_goes_on_until_every_random_fault_has_begun(tmp_path, capsys):
     # The restarts delay the schedule beyond the load, and some kills find the only node dead.
     words = "--nodes 1 --faults kill --hard --seconds 0.05 --every 0.03 --lasting 0.02 --seed 1"

@@ -230,6 +230,7 @@ def test_a_killed_nodes_disk_holds_what_it_acknowledged(cluster: Cluster) -> Non
     assert shown.splitlines()[-1].endswith(b"\tyes")
 
 
+@pytest.mark.long
 def test_up_starts_five_nodes_and_reports_the_startup_time(tmp_path: Path) -> None:
     """In a soak, on an idle machine, startup must take at most three seconds."""
     done = call("up", "--nodes", 5, "--base-port", free_base(5), "--data", tmp_path, "--detach")

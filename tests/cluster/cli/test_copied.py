@@ -51,6 +51,7 @@ def test_commands_on_a_copied_directory_do_not_affect_the_running_cluster(
         assert client.get("k") == b"v"
 
 
+@pytest.mark.long
 def test_copied_cluster_starts_once_the_original_is_stopped(copied: tuple[Nodes, Path]) -> None:
     nodes, copy = copied
     nodes.stop()

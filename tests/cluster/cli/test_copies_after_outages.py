@@ -14,7 +14,7 @@ from tests.support.processes.cluster_state import wait_noticed
 from tests.support.processes.nodes import until
 from tests.support.scale import scaled
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 KEYS = scaled(200, soak=2_000)
 SLOW_REPAIRS = f"""
@@ -49,7 +49,6 @@ def test_copies_taken_as_two_replicas_return_have_every_acknowledged_write(clust
     assert {file.name for file in (tmp_path / "files").iterdir()} == values.keys()
 
 
-@pytest.mark.long
 def test_a_backup_is_marked_in_a_network_partition_and_complete_without_a_fallback_node(
     tmp_path, capsys, monkeypatch
 ):

@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(scaled(120, soak=900))]
 NEVER_SETTLES = "[limits]\nsettle_after_ms = 3600000\n"
 
 
+@pytest.mark.long
 def test_an_older_sibling_that_won_by_votes_also_wins_after_a_restore(tmp_path):
     keys = [str(number) for number in range(scaled(12, soak=120))]
 

@@ -19,6 +19,7 @@ from kvnode.cli.errors import CommandError
 from kvnode.cli.main import main
 from kvproto.formats import parts
 from tests.support.processes.nodes import finished, until, wait_for_topology, without_progress
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -101,7 +102,9 @@ def test_a_backup_does_not_reuse_an_emptied_file(db, name, run, tmp_path):
     assert "0 damaged" in run("backup", tmp_path, "--verify")
 
 
-@pytest.mark.parametrize("completes", [[], ["--missing"]], ids=["resumed", "missing"])
+@pytest.mark.parametrize(
+    "completes", long_except([[], ["--missing"]], []), ids=["resumed", "missing"]
+)
 def test_only_an_unfinished_restore_is_resumed(db, name, run, tmp_path, monkeypatch, completes):
     db.alter_keyspace(name, resolve="siblings")
     db.keyspace(name).put_many({"a": b"1", "b": b"2"})

@@ -78,7 +78,7 @@ def test_a_busy_queue_that_fits_into_one_page_is_exported(db, monkeypatch):
     assert [row.member for row in rows] == ITEMS[1:]
 
 
-@pytest.mark.parametrize("key_type", FILLS)
+@pytest.mark.parametrize("key_type", long_except(FILLS, KeyType.HASH, KeyType.LIST))
 def test_a_key_that_is_replaced_after_every_page_is_exported(db, key_type, monkeypatch):
     monkeypatch.setattr(typed_reads, "_PAGE_MEMBERS", 20 if key_type is KeyType.STREAM else 200)
     expected = export(db, key_type, [], after_pages=[])

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes.nodes import Nodes, wait_for_topology
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -41,7 +42,10 @@ def test_import_stores_nothing_from_a_file_with_a_bad_line(trio: Nodes, tmp_path
         assert client.get("good") is None
 
 
-@pytest.mark.parametrize("name", ["rows.json", "rows.jsonl", "rows.csv", "rows.tsv"])
+@pytest.mark.parametrize(
+    "name",
+    long_except(["rows.json", "rows.jsonl", "rows.csv", "rows.tsv"], "rows.jsonl", "rows.csv"),
+)
 def test_export_then_import_reproduces_the_rows(trio: Nodes, tmp_path: Path, name: str) -> None:
     file = tmp_path / name
     with trio.client() as client:

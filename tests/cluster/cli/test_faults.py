@@ -113,6 +113,7 @@ def test_heal_ends_delays_and_pauses_even_if_the_relay_has_died(local, run):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("limits", [Limits(transfer_bytes_per_s=10_000, exchange_keys_per_s=3)])
 def test_up_start_and_restart_all_warn_while_a_wiped_node_refills(local, run):
     with Client(local.addresses, timeout=30) as db:

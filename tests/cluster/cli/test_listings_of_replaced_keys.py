@@ -16,7 +16,7 @@ from tests.support.clients.listings import plain_rows
 from tests.support.clients.resp import Error, RespClient
 from tests.support.scale import scaled
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 SIZE = scaled(3, soak=30)
 SCRIPT = "redis.call('del', KEYS[1]) redis.call('sadd', KEYS[1], unpack(ARGV))"
@@ -60,7 +60,7 @@ def check_listings(cluster, db, redis, folder):
     assert {each.name for each in (folder / "saved").iterdir()} == {"text", "count"}
 
 
-@pytest.mark.parametrize("dead", [pytest.param((), marks=pytest.mark.long), ("n3",)])
+@pytest.mark.parametrize("dead", [(), ("n3",)])
 def test_every_listing_has_the_keys_that_are_being_replaced(tmp_path_factory, capsys, dead):
     with Cluster(3, links=False) as cluster, ThreadPoolExecutor(len(WRITERS)) as pool:
         addresses, stop = cluster.seeds.split(",")[: 3 - len(dead)], threading.Event()

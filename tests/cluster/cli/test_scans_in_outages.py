@@ -67,6 +67,7 @@ def test_every_kind_of_scan_gives_up_during_a_cut(cluster, tmp_path, monkeypatch
         assert db.get("k1", consistency="local")
 
 
+@pytest.mark.long
 def test_a_scan_gives_up_if_a_cut_begins_while_it_runs(cluster, tmp_path):
     with ExitStack() as stack:
         commands = ("backup", tmp_path / "backup"), ("export",), ("save", "k", tmp_path / "files")

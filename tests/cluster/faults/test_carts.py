@@ -49,6 +49,7 @@ def wait_for_settling(db, keyspace):
         until(lambda: len(values()) < 2, what="a settled conflict")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("keyspace", RESOLVES if is_soak() else ["majority"])
 def test_changes_on_two_halves_that_never_met_survive_settling_a_touch_and_a_restore(
     keyspace, tmp_path
@@ -112,6 +113,7 @@ def test_a_cart_accepts_more_changes_than_siblings_while_all_its_replicas_are_do
         assert items(db, "default") == {"milk", *added}
 
 
+@pytest.mark.long
 def test_a_drained_node_that_accepts_changes_alone_keeps_those_that_it_accepted_as_a_replica():
     carts = [f"cart {number}" for number in range(scaled(40, soak=400))]
     settings = "[keyspace.default]\nw = 1\n"
@@ -194,6 +196,7 @@ def test_eight_clients_lose_no_change_of_20_carts_through_kills_partitions_and_c
     assert outcome.verdict.ends["ok"] > outcome.verdict.failed
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("keyspace", RESOLVES if is_soak() else ["siblings"])
 def test_a_put_that_is_deleted_while_it_waits_in_hints_is_not_merged_back(keyspace):
     with Cluster(4, settings=KEYSPACES, links=False) as cluster, cluster.client(timeout=30) as db:
@@ -221,6 +224,7 @@ def test_a_put_that_is_deleted_while_it_waits_in_hints_is_not_merged_back(keyspa
         assert space.get("cart") == b"tea"
 
 
+@pytest.mark.long
 def test_every_read_finds_a_change_that_survived_a_concurrent_delete_or_expiry(tmp_path):
     numbers = range(scaled(8, soak=80))
     carts = {f"{end} {number}" for end in ("deleted", "expired") for number in numbers}

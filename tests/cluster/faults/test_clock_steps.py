@@ -7,6 +7,7 @@ import redis
 
 from kvclient.testing import Cluster, KitError
 from tests.support.processes.nodes import until
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -29,7 +30,7 @@ def has_stepped(cluster):
     return False
 
 
-@pytest.mark.parametrize("step_s", [40, 3_600])
+@pytest.mark.parametrize("step_s", long_except([40, 3_600], 3_600))
 def test_a_ttl_counts_from_the_nodes_time_after_their_clocks_step_forward(step_s):
     with Cluster(3, links=False) as cluster, ExitStack() as stack:
         admin = stack.enter_context(cluster.client())
@@ -51,6 +52,7 @@ def test_a_ttl_counts_from_the_nodes_time_after_their_clocks_step_forward(step_s
                     assert TTL_S / 2 < (keyspace.ttl(name) or 0) <= TTL_S + 1, name
 
 
+@pytest.mark.long
 def test_a_ttl_is_right_at_the_moment_when_one_clock_jumps():
     with Cluster(3, links=False) as cluster, cluster.client(timeout=30) as db:
         for offset_s in (30, 0, -30, 0):

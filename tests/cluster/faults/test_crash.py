@@ -21,6 +21,7 @@ from tests.support.processes.nodes import Nodes, until
 from tests.support.processes.powercut import cut_power
 from tests.support.scale import scaled
 from tests.support.stores import flip_bit, newest
+from tests.support.tiers import long_except
 from tests.support.workloads.load import Writers, acked_by, missing_on
 
 Cluster = Callable[..., Nodes]
@@ -103,6 +104,7 @@ def test_a_node_that_does_not_sync_is_caught_by_a_power_cut_and_not_by_a_kill(
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_writes_lost_from_an_older_log_are_repaired_and_kept_on_all_replicas(
     cluster: Cluster,
 ) -> None:
@@ -187,7 +189,7 @@ def test_torn_log_tail_is_dropped_and_logged_and_the_node_stays_proven(doubtful:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("bits", [1, 2])
+@pytest.mark.parametrize("bits", long_except([1, 2], 1))
 def test_bit_flip_in_a_synced_log_is_reported_and_loses_no_data(doubtful: Nodes, bits) -> None:
     nodes, written = doubtful, fill_and_kill(doubtful, "n3")
     log = newest(nodes.store("n3"), "*.log")

@@ -11,6 +11,7 @@ SLOW_REPAIRS = NO_SUSPICION + "hint_rate = 5\nexchange_keys_per_s = 5\n"
 """The writes to a suspected replica would go to a fallback node, as if a third node had failed."""
 
 
+@pytest.mark.long
 def test_with_one_node_dead_every_write_is_on_two_replicas(cluster):
     nodes = cluster(5, settings=NO_SUSPICION)  # A suspicion would make a write weak.
     nodes.kill("n2")

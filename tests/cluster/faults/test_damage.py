@@ -113,6 +113,7 @@ def test_corrupt_store_never_returns_wrong_data_or_a_false_not_found(
         assert "Traceback" not in log, what
 
 
+@pytest.mark.long
 def test_read_of_a_corrupt_block_rebuilds_the_store_under_the_same_pid(
     cluster: Cluster,
 ) -> None:

@@ -162,6 +162,7 @@ def test_a_late_request_of_a_restore_has_no_effect(cluster, db, tap, run, tmp_pa
     assert len(restored.hash("cart")) == 0
 
 
+@pytest.mark.long
 def test_a_late_change_is_not_made_again_however_many_have_followed(db, tap):
     with kvclient.Client(tap.url, timeout=50) as client, delaying(tap, "temporary"):
         client.create_keyspace("temporary")

@@ -52,6 +52,7 @@ class Run:
             await self._is_reached.wait()
 
 
+@pytest.mark.long
 def test_no_read_is_stale_while_nodes_are_killed_and_come_back(survivors: Nodes) -> None:
     run = asyncio.run(killing(survivors))
     assert run.stale == []

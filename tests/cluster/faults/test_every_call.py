@@ -88,7 +88,7 @@ def assert_no_problems(problems, missed):
 
 
 CASES = [(fault, nodes) for nodes in (3, 5) for fault in FAULTS]
-IN_CI = ("kill", "freeze_in_mid_call", "isolation", "lost_reply", "late_request")
+IN_CI = ("kill", "lost_reply")
 
 
 @pytest.mark.parametrize(("fault", "nodes"), long_except(CASES, *((fault, 3) for fault in IN_CI)))
@@ -106,7 +106,9 @@ def test_every_call_survives_the_fault_and_the_opposite_change_lasts(fault, node
     assert_no_problems({each: each.problems for each in callers}, missed)
 
 
-@pytest.mark.parametrize("pause", ["pause_1.5s", "pause_1.5s_in_mid_call"])
+@pytest.mark.parametrize(
+    "pause", long_except(["pause_1.5s", "pause_1.5s_in_mid_call"], "pause_1.5s_in_mid_call")
+)
 def test_every_call_of_every_client_succeeds_through_a_pause_with_the_default_settings(pause):
     rows = rows_for(pause, selected([*ROWS, *STOCK_ROWS]))
     callers, missed = run_table(rows, PAUSES[pause], bounds=kvclient.Bounds())

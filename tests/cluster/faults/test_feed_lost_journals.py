@@ -6,6 +6,7 @@ import pytest
 
 import kvclient
 from tests.support.processes.nodes import until
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -40,7 +41,7 @@ def start_with(nodes, name, copy):
     nodes.wait_linked()
 
 
-@pytest.mark.parametrize("loss", ["wiped disk", "old data directory"])
+@pytest.mark.parametrize("loss", long_except(["wiped disk", "old data directory"], "wiped disk"))
 def test_one_lost_journal_loses_no_event_and_a_second_expires_the_cursor(cluster, tmp_path, loss):
     nodes, view, copies = cluster(), {}, {}
     with nodes.client(timeout=60) as db:

@@ -53,7 +53,9 @@ def use_other_features(db):
 
 
 @pytest.mark.parametrize("fault", long_except(FAULTS, "isolated"))
-@pytest.mark.parametrize("first", [use_conditional_calls, use_keyspaces])
+@pytest.mark.parametrize(
+    "first", long_except([use_conditional_calls, use_keyspaces], use_conditional_calls)
+)
 def test_first_use_works_with_one_node_out_of_order(first, fault):
     with Cluster(3) as cluster, cluster.client(timeout=20) as db:
         FAULTS[fault](cluster)

@@ -43,6 +43,7 @@ def test_eight_workers_lose_no_change_of_20_carts_through_kills_and_partitions(s
     assert outcome.verdict.ends["ok"]
 
 
+@pytest.mark.long
 def test_removals_and_clears_during_kills_and_freezes_last_and_undo_no_later_change():
     numbers, added, removed, refilled = itertools.count(), [], set(), []
 

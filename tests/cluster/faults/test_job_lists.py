@@ -25,7 +25,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1_800)]
 POP_IN_DOUBT_S = 30
 
 
-@pytest.mark.parametrize("jobs", long_except([200, 20_000], 200))
+@pytest.mark.long
+@pytest.mark.parametrize("jobs", [200, 20_000])
 def test_four_producers_and_four_consumers_pass_each_acknowledged_job_once(jobs):
     numbers, acknowledged, consumed = itertools.count(), [], []
 
@@ -65,7 +66,8 @@ def test_four_producers_and_four_consumers_pass_each_acknowledged_job_once(jobs)
     assert sorted(consumed) == sorted(acknowledged)
 
 
-@pytest.mark.parametrize("backlog", long_except([1_000, 100_000], 1_000))
+@pytest.mark.long
+@pytest.mark.parametrize("backlog", [1_000, 100_000])
 def test_python_and_redis_producers_keep_their_order_while_the_home_fails(backlog):
     pushed = {name: [] for name in ("old", "append", "extend", "rpush", "script")}
 

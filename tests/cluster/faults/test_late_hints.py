@@ -10,7 +10,7 @@ from kvnode.core.jobs.antientropy.exchange import PAGE
 from tests.support.processes.nodes import until
 from tests.support.processes.outages import BRISK, Recovery, Rig, rig_for
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 LIMITS = BRISK | {"max_skew_ms": 1_000}
 
@@ -54,7 +54,6 @@ def test_reaped_delete_survives_the_replacement_of_all_disks(tmp_path: Path) -> 
         until(lambda: rig.total("reaped_remembered") == 0, what="the expiry of the traces")
 
 
-@pytest.mark.long
 def test_many_hints_of_one_partition_leave_no_tombstone(tmp_path: Path) -> None:
     with rig_for(tmp_path, Recovery.HINTS, nodes=5, limits=LIMITS) as rig:
         keys = rig.names_in_one_partition("key", 1_000)

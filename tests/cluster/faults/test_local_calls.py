@@ -129,6 +129,7 @@ def test_djangos_cache_and_sessions_work_on_both_sides_of_a_cut(cluster, region)
     assert cache.get_many("nm") == {}
 
 
+@pytest.mark.long
 def test_a_feed_follows_its_client_to_another_region_and_back(cluster):
     def snapshot():
         values = {}

@@ -147,6 +147,7 @@ def test_a_damaged_log_on_every_node_costs_only_the_damaged_write():
         until(lambda: not has_old_store(cluster, "n1"), what="deleting the damaged files")
 
 
+@pytest.mark.long
 def test_one_damaged_log_is_no_loss_after_all_nodes_have_lost_power():
     values = {f"key{number}": noise(number, 100) for number in range(200)}
     with Cluster(3, links=False) as cluster, cluster.client(**ALONE) as db:
@@ -162,6 +163,7 @@ def test_one_damaged_log_is_no_loss_after_all_nodes_have_lost_power():
         assert_nothing_lost(cluster, db, values)
 
 
+@pytest.mark.long
 def test_one_truncated_table_is_no_loss_after_the_quorums_were_edited():
     values = {f"key{number}": noise(number, 100) for number in range(200)}
     with Cluster(3, links=False) as cluster, cluster.client(**ALONE) as db:
@@ -263,6 +265,7 @@ def test_compact_fails_if_it_meets_damage():
         assert cli(cluster, "compact").returncode == 1
 
 
+@pytest.mark.long
 def test_a_large_value_that_is_damaged_everywhere_is_reported_once_it_is_read():
     large, cached = noise(1, 300_000), noise(2, 300_000)
     with Cluster(1, links=False) as cluster, cluster.client(**ALONE) as db:
@@ -282,8 +285,9 @@ def test_a_large_value_that_is_damaged_everywhere_is_reported_once_it_is_read():
         assert db.get("large") == b"new"
 
 
+@pytest.mark.long
 @pytest.mark.root
-@pytest.mark.parametrize("kind", long_except(["blob", "table"], "blob"))
+@pytest.mark.parametrize("kind", ["blob", "table"])
 def test_a_node_whose_disk_is_mostly_full_recovers_by_itself(kind):
     values = {f"large {number}": noise(number, 100_000) for number in range(380)}
     with Cluster(3, links=False) as cluster, ExitStack() as stack:
@@ -400,7 +404,7 @@ def filled(tmp_path_factory):
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("case", long_except(_CASES, "table-3-5", "log-3-2"))
+@pytest.mark.parametrize("case", long_except(_CASES, "table-3-5"))
 def test_every_read_after_flipped_bits_is_right_or_fails(filled, case):
     (cluster, reads, copies), (kind, count, seed) = filled, case.split("-")
     cluster.kill(*cluster.running)

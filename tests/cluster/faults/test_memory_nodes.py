@@ -123,6 +123,7 @@ def test_full_nodes_refuse_puts_but_refill_a_peer_and_accept_deletes():
         assert db.get("more") == value
 
 
+@pytest.mark.long
 def test_start_names_the_dead_peer_that_a_refill_waits_for(cluster):
     nodes = cluster(3, settings=f"[limits]\nmemory_store_bytes = {1 << 28}\n")
     with nodes.client() as db:

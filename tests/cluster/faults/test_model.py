@@ -116,6 +116,7 @@ def test_feeds_and_eviction_agree_with_the_model_through_faults_and_a_join(tmp_p
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_groups_merge_and_split_under_faults_in_agreement_with_the_model(tmp_path):
     steps = parse_steps(
         """
@@ -336,6 +337,7 @@ def test_transactions_and_scripts_agree_with_the_model_while_a_node_is_down(tmp_
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_tables_and_pages_agree_with_the_model_while_a_node_is_down(tmp_path):
     steps = parse_steps(
         """

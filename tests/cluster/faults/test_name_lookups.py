@@ -46,6 +46,7 @@ def assert_rejoins(nodes: Nodes, name: str) -> None:
         assert db.get("k") == b"v"
 
 
+@pytest.mark.long
 def test_a_restarted_node_rejoins_although_lookups_are_slow(cluster, tmp_path):
     start_named(nodes := cluster(3, start=False), tmp_path, delay_s=1.2)
     assert_rejoins(nodes, "n3")

@@ -10,7 +10,6 @@ from kvproto import kv_pb2 as pb
 from tests.support.processes.cluster_state import wait_noticed
 from tests.support.processes.nodes import until
 from tests.support.scale import scaled
-from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -69,7 +68,8 @@ def flush(db, cluster):
         connection.flushdb()
 
 
-@pytest.mark.parametrize("replace", long_except([recreate, flush], recreate))
+@pytest.mark.long
+@pytest.mark.parametrize("replace", [recreate, flush])
 def test_a_node_that_has_missed_a_drop_or_flush_does_not_serve_the_old_data(replace):
     names = [f"k{number}" for number in range(scaled(10, soak=200))]
     with Cluster(3) as cluster, cluster.client(timeout=30) as db, cluster.client() as admin:

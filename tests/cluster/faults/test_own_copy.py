@@ -10,6 +10,7 @@ from kvclient.testing import Cluster
 from tests.support.clients.resp import Error, RespClient
 from tests.support.processes.cluster_state import wait_noticed
 from tests.support.processes.nodes import until
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -56,7 +57,7 @@ def connect(cluster, name):
     return connections[-1]
 
 
-@pytest.mark.parametrize("fault", ["partition", "restart", "empty disk"])
+@pytest.mark.parametrize("fault", long_except(["partition", "restart", "empty disk"], "partition"))
 def test_node_that_has_just_missed_writes_never_answers_from_its_copy(fault):
     with Cluster(3, settings=SLOW_REPAIRS) as cluster, cluster.client() as db:
         for cart in CARTS:

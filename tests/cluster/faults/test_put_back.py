@@ -11,7 +11,7 @@ import kvclient
 from tests.support.processes.cluster_state import members
 from tests.support.processes.nodes import Nodes, until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 KEYS = [f"key{number}" for number in range(200)]
 

@@ -77,6 +77,7 @@ def test_the_larger_side_of_a_network_partition_stays_available():
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_disks_that_are_replaced_as_soon_as_the_previous_node_is_ready_lose_nothing(cluster):
     nodes = cluster(settings="\n[limits]\ntransfer_bytes_per_s = 1048576\n")
     with nodes.client() as db:
@@ -91,6 +92,7 @@ def test_disks_that_are_replaced_as_soon_as_the_previous_node_is_ready_lose_noth
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_wait_converged_covers_the_earlier_writes_while_clients_keep_writing(cluster):
     nodes, is_over = cluster(), threading.Event()
 

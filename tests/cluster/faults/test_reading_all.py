@@ -32,10 +32,9 @@ from tests.support.measurements import report_measurements
 from tests.support.processes import tripwire
 from tests.support.processes.nodes import environment, until
 from tests.support.scale import is_soak, lasting, scaled, soak_bound
-from tests.support.tiers import long_except
 from tests.support.workloads.pressure import Pressure, Tally, worked_s
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 PREFIX = b"listed:"
 _WITHIN_S = 600.0
@@ -94,7 +93,7 @@ def out(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.timeout(3_000)
-@pytest.mark.parametrize("what", long_except(COMMANDS, "backup"))
+@pytest.mark.parametrize("what", COMMANDS)
 def test_every_key_is_returned_once_with_one_node_killed_and_one_paused(
     filled: tuple[Cluster, int], out: Path, what: str
 ) -> None:

@@ -38,6 +38,7 @@ def reclaimable(cluster):
     return cluster.metric("n1", "kvnode_store_reclaimable_bytes")
 
 
+@pytest.mark.long
 @pytest.mark.root
 def test_compact_frees_disks_that_the_values_of_one_key_have_filled(cluster, capfd):
     nodes = cluster(3, start=False, settings=_QUICK)
@@ -65,6 +66,7 @@ def test_compact_frees_disks_that_the_values_of_one_key_have_filled(cluster, cap
         assert db.get("report") == value(0)
 
 
+@pytest.mark.long
 def test_parts_go_within_minutes_and_a_slow_reader_gets_an_error():
     with Cluster(3) as cluster, cluster.client(timeout=30) as db, connect(cluster) as cache:
         for number, key in enumerate(["kept", "deleted", "overwritten", "shrunk"]):
@@ -90,6 +92,7 @@ def test_parts_go_within_minutes_and_a_slow_reader_gets_an_error():
         assert db.get_many(["kept", "overwritten", "shrunk"]) == [value(0), value(6), b"small"]
 
 
+@pytest.mark.long
 def test_parts_stay_while_a_replica_that_has_their_manifest_is_down(capfd):
     with Cluster(3, settings=_QUICK) as cluster, cluster.client() as db, connect(cluster) as cache:
         cache.set("report", value(0))

@@ -14,7 +14,7 @@ from tests.support.processes.disks import on_small_disks, used_mib
 from tests.support.processes.nodes import Nodes, until
 from tests.support.scale import scaled
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 Cluster = Callable[..., Nodes]
 

@@ -18,6 +18,7 @@ from kvproto import kv_pb2 as pb
 from kvproto.kv_pb2_grpc import KVStub
 from tests.support.clients.resp import RespClient, packed
 from tests.support.processes.nodes import until
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -154,7 +155,7 @@ def pause(cluster, name, seconds):
         pass
 
 
-@pytest.mark.parametrize(("name", "seconds"), [("n1", 0.5), ("n2", 4)])
+@pytest.mark.parametrize(("name", "seconds"), long_except([("n1", 0.5), ("n2", 4)], ("n2", 4)))
 def test_pushes_wait_for_their_paused_node(cluster, db, name, seconds):
     push_through(db, name, lambda: pause(cluster, name, seconds))
 

@@ -87,6 +87,7 @@ def test_a_node_with_a_stalled_disk_exits_without_recording_a_clean_stop() -> No
         assert not (cluster.node("n1").folder / "clean-stop").exists()
 
 
+@pytest.mark.long
 def test_a_stalled_disk_delays_a_new_topology_without_freezing_the_node() -> None:
     with Cluster(3, links=False) as cluster, cluster.client(timeout=60) as db:
         cluster.stall_disk("n3")

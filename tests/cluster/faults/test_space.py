@@ -40,6 +40,7 @@ def put(db, count, *, length=_VALUE_BYTES, **options):
     return keys
 
 
+@pytest.mark.long
 def test_deleting_large_values_and_dropping_a_keyspace_frees_their_space():
     with Cluster(1, links=False) as cluster, cluster.client(timeout=30) as db:
         db.create_keyspace("old")

@@ -73,6 +73,7 @@ def require_alerts(tmp_path, before, after, expected):
     promtool("test", "rules", file)
 
 
+@pytest.mark.long
 def test_corruption_fires_the_alarm_although_the_node_restarts(cluster, tmp_path):
     nodes, data = cluster(), {f"key{number}": b"%d" % number * 100 for number in range(400)}
     with nodes.client() as db:

@@ -24,7 +24,7 @@ from tests.support.processes.nodes import finished, until
 from tests.support.processes.operator import REMOTE, Operator, three_nodes
 from tests.support.workloads import typed_data
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 FILM = random.Random(1).randbytes(1_300_000)
 SIBLINGS = {bytes([at]) * 200_000 for at in (1, 2)}

@@ -10,14 +10,12 @@ from tests.drill.network import ISOLATED, PROGRAMS
 from tests.support.processes.nodes import environment
 from tests.support.scale import is_soak
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 
 @pytest.mark.root
 @pytest.mark.timeout(1_800)
-@pytest.mark.parametrize(
-    "flags", [["--tls"], pytest.param([], marks=pytest.mark.long)], ids=["tls", "plaintext"]
-)
+@pytest.mark.parametrize("flags", [["--tls"], []], ids=["tls", "plaintext"])
 def test_a_script_that_trusts_ready_fails_no_call_and_loses_nothing(tmp_path, flags):
     if missing := [name for name in PROGRAMS if not shutil.which(name)]:
         pytest.skip(f"needs {', '.join(missing)}")

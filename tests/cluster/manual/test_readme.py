@@ -24,6 +24,7 @@ import pytest
 from kvnode.cli.cluster.local import LocalCluster
 from tests.support.examples import examples, file_name, stated_values, with_ports
 from tests.support.processes.nodes import free_base, without_progress
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -153,7 +154,7 @@ class Terminal:
         self.process.communicate()
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/start/tutorial.md"])
+@pytest.mark.parametrize("page", long_except(["README.md", "docs/start/tutorial.md"], "README.md"))
 def test_commands_print_what_the_page_shows(page: str, clone: Path, base: int) -> None:
     first, second = Terminal(clone), Terminal(clone)
     typed = [one for one, _ in commands(page)]

@@ -10,7 +10,7 @@ import pytest
 from tests.support.examples import python_blocks
 from tests.support.processes.nodes import environment
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 CALLERS = 48
 BURST = """

@@ -12,7 +12,6 @@ import pytest
 import kvclient
 from kvnode.cli.cluster.local import LocalCluster
 from tests.support.processes.nodes import Nodes, free_base
-from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -35,9 +34,8 @@ def add(nodes: Nodes) -> LocalCluster:
     return LocalCluster.open(nodes.local.directory)
 
 
-@pytest.mark.parametrize(
-    "is_down", long_except([False, True], True), ids=["while it runs", "while it is down"]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("is_down", [False, True], ids=["while it runs", "while it is down"])
 def test_nodes_added_only_to_cluster_toml_do_not_bootstrap_a_second_cluster(
     cluster: Callable[..., Nodes], *, is_down: bool
 ) -> None:

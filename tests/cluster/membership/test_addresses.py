@@ -239,6 +239,7 @@ def test_the_first_move_lists_the_nodes_that_have_yet_to_move_where_they_are(sit
     site.check()
 
 
+@pytest.mark.long
 @both_transports
 def test_a_proxy_finds_no_idle_stream_between_nodes(site):
     proxies = site.start_behind_proxies(idle_s=7)

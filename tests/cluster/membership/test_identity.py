@@ -150,6 +150,7 @@ def test_node_restored_in_place_starts_unproven_and_never_reuses_a_dot(
     require_unique_dots(nodes, "lost", "duplicate")
 
 
+@pytest.mark.long
 def test_original_returns_after_its_copy_ran_at_another_address(nodes: Nodes) -> None:
     port, home = free_base(1), nodes.node("n3").address
     config = (nodes.local.directory / "cluster.toml").read_text()

@@ -38,6 +38,7 @@ def addresses(db):
     return {member.id: member.address for member in db.topology.members}
 
 
+@pytest.mark.long
 def test_idle_and_busy_clients_follow_the_replacement_of_all_nodes():
     is_over = threading.Event()
 

@@ -66,6 +66,7 @@ def test_permanently_lost_node_is_replaced(cluster: Callable[..., Nodes]) -> Non
         assert db.transfers().is_over
 
 
+@pytest.mark.long
 def test_cluster_has_not_converged_until_a_new_node_has_the_missing_replicas(
     cluster: Callable[..., Nodes],
 ) -> None:
@@ -149,6 +150,7 @@ def test_node_started_with_join_replaces_a_member(
         assert [member.id for member in db.topology.members] == ["n1", "n2", "far"]
 
 
+@pytest.mark.long
 def test_two_concurrent_add_commands_add_two_nodes(cluster: Callable[..., Nodes]) -> None:
     nodes = cluster()
     with grown(nodes), nodes.client() as db:

@@ -289,6 +289,7 @@ def test_everything_that_a_release_has_stored_survives_a_kill_and_an_upgrade(sit
         check_exports(site, files)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("site", releases_since("0.4.0"), indirect=True)
 def test_the_regions_of_a_release_survive_a_kill_and_an_upgrade(site):
     base, regions = free_base(3), {"n1": "eu", "n2": "eu", "n3": "us"}
@@ -335,7 +336,8 @@ def test_a_new_node_among_old_ones_exits_with_advice_and_keeps_its_data(site):
     run(tree.client(site.local.addresses[0], "check", "values", "siblings"))
 
 
-@pytest.mark.parametrize("site", long_except(TOO_OLD, TOO_OLD[-1]), indirect=True)
+@pytest.mark.long
+@pytest.mark.parametrize("site", TOO_OLD, indirect=True)
 def test_an_old_node_among_new_ones_is_turned_away_while_they_serve(site):
     site.create(site.default_config(3) + SETTINGS)
     site.old_client("write", "values")

@@ -86,6 +86,7 @@ def test_every_report_names_recover_after_one_of_two_members_lost_its_disk(clust
         assert "recover" not in nodes.run("status")[1]
 
 
+@pytest.mark.long
 def test_dead_node_is_not_removed_while_a_wiped_one_needs_its_data(cluster):
     nodes = cluster(4)
     with nodes.client("n2") as db:

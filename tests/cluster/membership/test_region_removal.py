@@ -68,6 +68,7 @@ def test_one_command_removes_a_lost_region_without_a_majority(
         assert exit_reason(nodes.node("n1")).startswith("was removed")
 
 
+@pytest.mark.long
 def test_a_majority_removes_a_lost_region_and_then_a_healthy_one(
     cluster: Callable[..., Nodes],
 ) -> None:

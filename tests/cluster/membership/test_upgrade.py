@@ -213,6 +213,7 @@ def test_data_that_was_written_after_an_upgrade_survives_a_downgrade_under_load(
     assert_no_node_crashed(nodes)
 
 
+@pytest.mark.long
 def test_both_clients_and_redis_clients_work_at_every_step_of_an_upgrade(
     released: Released, old: Tree
 ) -> None:

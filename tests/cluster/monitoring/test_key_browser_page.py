@@ -210,6 +210,7 @@ def test_open_key_opens_a_collection(browser):
     assert texts(browser, "#list td a") == ["entry"]
 
 
+@pytest.mark.long
 def test_back_returns_to_the_page_the_scroll_position_and_the_link(browser):
     click(browser, "Next")
     names = texts(browser, "#list td a")
@@ -227,12 +228,14 @@ def test_back_returns_to_the_page_the_scroll_position_and_the_link(browser):
     assert texts(browser, "#show-previous:enabled")
 
 
+@pytest.mark.long
 def test_loading_keeps_the_focus_of_a_tab(browser):
     browser.run("document.querySelectorAll('#views a')[1].focus()")
     click(browser, "Collections")
     assert browser.run("document.activeElement.matches('#views [aria-current=true]')")
 
 
+@pytest.mark.long
 def test_a_frozen_node_is_reported_and_loading_keeps_what_was_typed(single, browser):
     single.pause("n1")
     try:

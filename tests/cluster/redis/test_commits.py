@@ -97,6 +97,7 @@ def test_a_killed_node_tears_no_script_or_transaction(survivors, rng):
     assert not torn, f"{dict(kinds)} were torn, of {dict(counts)}"
 
 
+@pytest.mark.long
 def test_retried_increments_and_pops_count_once_beside_scripts(survivors):
     """The scripts add a larger amount, so that the score shows the two counts apart."""
     large, members = 1_000_000, [b"%d" % number for number in range(1_000)]
@@ -201,6 +202,7 @@ class DrainedSet:
             yield self.added[member], any(map(self.added[member].overlaps, self.uncertain))
 
 
+@pytest.mark.long
 def test_a_paused_drain_deletes_no_member_that_it_does_not_return(survivors):
     """Several sets are drained at once, so that the pause begins inside some transaction."""
     sets = [DrainedSet(f"drained:{number}") for number in range(12)]

@@ -11,7 +11,7 @@ from bench.job_libraries.application import Application
 from bench.job_libraries.libraries import LIBRARIES
 from tests.support.processes.nodes import Nodes
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 TASKS = 1_500
 SCRIPT_MS = 50

@@ -129,6 +129,7 @@ def test_every_job_reaches_one_worker_while_the_home_is_killed(nodes, command):
     soak_bound("jobs that were delivered twice", len(twice), at_most=WORKERS)
 
 
+@pytest.mark.long
 def test_a_move_takes_one_item_although_its_home_freezes_and_resumes():
     keys = [f"frozen:{number}" for number in range(60)]
     with Cluster(3) as cluster, ThreadPoolExecutor(len(keys)) as threads:

@@ -46,6 +46,7 @@ def test_subscribers_get_the_events_and_expiries_of_all_nodes_once(cluster):
         write_and_expire("set", "SET", 1, "last")  # A repeat would arrive before these events.
 
 
+@pytest.mark.long
 def test_evictions_and_the_expiries_of_rewritten_keys_arrive_once_with_a_node_down(cluster):
     nodes = cluster(3)
     addresses = [nodes.node(f"n{number}").address for number in (1, 2)]

@@ -60,6 +60,7 @@ def test_jobs_and_results_resume_while_the_first_node_is_frozen(stack, nodes, tm
     assert_none(counts, *NEVER[program])
 
 
+@pytest.mark.long
 def test_an_idle_celery_worker_runs_the_first_task_after_a_freeze(nodes, tmp_path):
     programs = Programs(nodes, tmp_path)
     order = programs.text("order.py").partition("\nlines")[0]
@@ -87,7 +88,8 @@ def test_no_job_is_lost_in_a_rolling_restart_and_a_deploy(stack, nodes, tmp_path
     assert_none(counts, *NEVER[program], "worker_exits")
 
 
-@pytest.mark.parametrize("count", [pytest.param(1, marks=pytest.mark.long), 2])
+@pytest.mark.long
+@pytest.mark.parametrize("count", [1, 2])
 def test_celery_workers_hand_back_their_delayed_tasks(stack, nodes, tmp_path, count):
     tasks = scaled(40, soak=500)
     workers = workers_with_delayed_tasks(stack, nodes, tmp_path, count, tasks)

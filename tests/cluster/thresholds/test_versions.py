@@ -179,6 +179,7 @@ def test_a_counter_with_the_most_writers_reaches_a_restarted_node_and_is_folded(
         assert totals.folded >= constants.COUNTER_WRITERS_KEPT
 
 
+@pytest.mark.long
 def test_expired_and_deleted_counters_leave_no_record_and_their_keys_can_be_locked(
     tmp_path: Path,
 ) -> None:

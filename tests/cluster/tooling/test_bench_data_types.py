@@ -7,7 +7,7 @@ import pytest
 from bench import tables
 from bench.__main__ import main
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 
 def test_a_small_run_compares_the_sizes_and_counts_the_visitors(tmp_path):

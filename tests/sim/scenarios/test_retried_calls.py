@@ -48,6 +48,7 @@ def test_a_pop_succeeds_although_a_clock_jumps_while_its_note_is_proposed():
     assert (verdict.violation, verdict.faults["clock"]) == (None, 1)
 
 
+@pytest.mark.long
 def test_a_plan_of_retried_calls_has_the_same_trace_in_each_run():
     plan = generate(RETRY_SEEDS + 3)
     plan = plan.without(each.id for each in plan.operations if "owned" in each.key)

@@ -27,6 +27,7 @@ def test_top_prints_the_functions_of_a_profile(
     ]
 
 
+@pytest.mark.long
 def test_idle_command_measures_a_real_cluster_and_the_loss_of_a_node(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -53,6 +54,7 @@ def test_rates_command_measures_every_case_on_real_clusters(tmp_path: Path) -> N
     assert "| incr | 128 in flight |" in page.render([("rates.json", document)])[0]
 
 
+@pytest.mark.long
 def test_blocking_command_compares_every_call_with_a_baseline(tmp_path: Path) -> None:
     kept = tmp_path / "blocking.json"
     words = ["--processes", "2", "--keys", "4", "--seconds", "0.02", "--rounds", "1", "--no-etcd"]

@@ -63,6 +63,7 @@ def test_up_starts_every_node_and_says_what_to_do_next(
     assert f"  redis://127.0.0.1:{base_port}  " in out
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("nodes", "is_suggested"), [(1, False), (2, False), (3, True)])
 def test_up_suggests_killing_a_node_only_if_reads_would_survive(
     run: Run, up: tuple[str, ...], nodes: int, is_suggested: bool
@@ -158,6 +159,7 @@ def test_repeating_up_with_the_same_options_succeeds(
     assert run(*up)[::2] == (0, "")
 
 
+@pytest.mark.long
 def test_up_accepts_the_unedited_file_of_a_cluster_that_has_changed_since(
     run: Run, up: tuple[str, ...], data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -174,6 +176,7 @@ def test_up_accepts_the_unedited_file_of_a_cluster_that_has_changed_since(
     assert run(*up, "--config", "cluster.toml")[0] == 1
 
 
+@pytest.mark.long
 def test_up_warns_if_it_ignores_cluster_toml_in_the_current_directory(
     run: Run, up: tuple[str, ...], data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -314,6 +317,7 @@ def test_a_terminal_shows_nodes_becoming_ready(
     assert "starting" in text
 
 
+@pytest.mark.long
 def test_suggested_commands_use_a_relative_path_if_kvnode_is_not_on_the_path(
     run: Run, up: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -371,6 +375,7 @@ def test_a_signal_stops_all_nodes(
     assert LocalCluster.open(data).running() == ()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
 def test_a_signal_stops_all_nodes_even_if_the_output_is_closed(
     up: tuple[str, ...], data: Path, number: signal.Signals

@@ -27,6 +27,7 @@ from kvproto.formats.conditional import Verdict
 from kvproto.formats.timestamps import LOGICAL_BITS
 from kvproto.policy.command_retries import CALL_ID_BYTES
 from tests.support.clients.resp import Error, packed
+from tests.support.tiers import long_except
 from tests.unit.redis.builders import certificate, lose_latches, on_a_node
 from tests.unit.redis.typed.homes import at_home, record_requests, replace_home, session_of, stall
 from tests.unit.runtime.builders import ALONE, until
@@ -316,7 +317,10 @@ def interrupted(steps, at, others):
         response = yield step
 
 
-@pytest.mark.parametrize("items", [[b"a"], [b"a", b"b"]], ids=["one item", "two items"])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "items", long_except([[b"a"], [b"a", b"b"]], [b"a", b"b"]), ids=["one item", "two items"]
+)
 @pytest.mark.parametrize("is_move", [False, True], ids=["pop", "move"])
 @pytest.mark.site(pop_in_doubt_ms=HOUR_MS)
 async def test_a_retry_gets_the_item_that_another_home_is_claiming_or_returning(

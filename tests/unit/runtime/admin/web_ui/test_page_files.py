@@ -90,6 +90,7 @@ def publish(folder, hot_keys):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.skipif(BROWSER is None, reason="Chromium is not installed (Debian: chromium)")
 def test_polling_leaves_the_focus_on_a_link(site, tmp_path):
     publish(tmp_path, "abcd")
