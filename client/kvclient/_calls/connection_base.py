@@ -159,7 +159,7 @@ class ConnectionBase(ForkAware, ABC):
         self, operations: Sequence[Operation], timeout: float | None, session: Session | None
     ) -> None:
         """Repeat the operations that have failed for the type of a key without members."""
-        if refused := emptied_keys.have_met_types(operations):
+        for refused in emptied_keys.refused_for_type(operations):
             replies = self.retire_if_empty(refused, self._left_s(refused[0], timeout))
             left_s = self._left_s(refused[0], timeout)
             if repeats := emptied_keys.to_repeat(refused, replies):

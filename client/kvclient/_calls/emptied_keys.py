@@ -17,16 +17,20 @@ from kvclient._routing.operation import Operation
 from kvclient.errors import KVError, Overloaded, Timeout, Unavailable, WrongType, with_reason
 from kvproto.formats.reasons import Reason
 
+_KEYS_PER_CALL = 32
+"""Each key takes a scan and a write, and one timeout must suffice for all of a call's keys."""
 
-def have_met_types(operations: Iterable[Operation]) -> list[Operation]:
-    """Return the operations that have met a typed key. The caller of a peek looks for itself."""
-    return [
+
+def refused_for_type(operations: Iterable[Operation]) -> list[list[Operation]]:
+    """Group the operations that have met a typed key. The caller of a peek looks for itself."""
+    refused = [
         each
         for each in operations
         if type(each.error) is WrongType
         and each.error.reason is Reason.WRONG_TYPE
         and each.kind is not PEEK
     ]
+    return [refused[at : at + _KEYS_PER_CALL] for at in range(0, len(refused), _KEYS_PER_CALL)]
 
 
 def retiring(operations: Sequence[Operation]) -> Pipeline:
