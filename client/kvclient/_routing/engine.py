@@ -32,7 +32,7 @@ from kvclient._routing.attempts import SHED_GAP_S, Attempts
 from kvclient._routing.conditional import FORGOTTEN, ConditionalOperation, NextStep
 from kvclient._routing.failure_detector import FailureDetector
 from kvclient._routing.increments import Increment, IncrementQueue
-from kvclient._routing.kinds import FILL, INCREMENT
+from kvclient._routing.kinds import FILL, INCREMENT, TOUCH
 from kvclient._routing.lost_writes import LostWrites
 from kvclient._routing.operation import PUT_EXPLICIT, ConnectionState, NodeConnection, Operation
 from kvclient._routing.prepare import OperationPreparer
@@ -58,6 +58,9 @@ _SWEEP_GAP_S = 0.005
 _SUSPECTED = ConnectionState.SUSPECTED  # cached, because looking up an enum member is slow
 _session_of, _waiter_of = attrgetter("session"), attrgetter("waiter")
 _size_of, _flags_of = attrgetter("size"), attrgetter("flags")
+
+_TOUCH_ATTEMPTS = 12
+"""How often a touch is sent while later writes of its key keep overtaking it."""
 
 
 class Engine:
@@ -304,6 +307,9 @@ class Engine:
         is_explicit = operation.flags & PUT_EXPLICIT != 0
         if should_restamp(operation.newer, is_explicit=is_explicit, is_first_attempt=is_first):
             return True
+        if operation.kind is TOUCH and operation.newer and operation.tries == 1:
+            # The newer write may have kept the old expiry, so it does not stand in for the touch.
+            return operation.attempts < _TOUCH_ATTEMPTS
         if operation.latest and not is_explicit and self._is_disowned(operation):
             operation.newer = operation.latest
             return True
