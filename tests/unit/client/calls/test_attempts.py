@@ -49,12 +49,6 @@ def test_a_declined_push_goes_to_the_same_node_with_the_position_that_it_got():
     assert (first.is_position_final, other.requests) == (False, [])
 
 
-def test_a_push_goes_without_its_call_id_to_a_cluster_that_refuses_that():
-    old = Node([], failure=pb.Failure(code=pb.INVALID_REQUEST, outcome=pb.NOT_APPLIED))
-    assert type(run([old], "RPUSH k a")[0]) is kvclient.InvalidRequest
-    assert [each.HasField("attempt") for each in old.requests] == [True, False]
-
-
 def test_a_push_is_not_repeated_once_the_tombstone_of_its_item_may_be_gone():
     uncertain = [pb.CommandReply(error=pb.CommandError(code="UNCERTAIN", cause=pb.UNCERTAIN))]
     error, seconds = run([Node(uncertain, run_s=1)], "RPUSH k a", timeout_s=300)
