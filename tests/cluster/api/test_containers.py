@@ -284,6 +284,7 @@ def test_closing_the_client_ends_a_blocked_pop(secured):
         assert isinstance(waiting.exception(60), kvclient.KVError | RuntimeError)
 
 
+@pytest.mark.long
 def test_no_write_is_lost_or_doubled_when_a_node_is_killed(secured, db):
     keys = [f"killed:{number}" for number in range(6)]
     done, doubted = Counter(), Counter()

@@ -174,6 +174,7 @@ def test_a_batch_fails_in_part(kit, db, write):
     assert stored == whole | {Outcome.FIRST_REFUSED: "bc", Outcome.LAST_NEVER_APPLIED: "ab"}
 
 
+@pytest.mark.long
 def test_a_lost_lease_is_free_for_another_holder(kit, db):
     def work():
         with db.lock("k", ttl=600, wait=600) as lease:

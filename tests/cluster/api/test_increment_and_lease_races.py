@@ -101,6 +101,7 @@ def test_conditional_increments_never_get_the_same_number(kit, db, name):
     assert len(found) > 2 and all(sorted(numbers) == [1, 2] for _, numbers in found)
 
 
+@pytest.mark.long
 @LOOPS
 def test_the_increments_of_tasks_get_the_same_number(kit, run):
     async def take_two():

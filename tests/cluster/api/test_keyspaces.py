@@ -183,6 +183,7 @@ class Steady:
             self.missed.append(error)
 
 
+@pytest.mark.long
 def test_replication_factor_can_be_raised_and_lowered_under_load(
     cluster: Callable[..., Nodes],
 ) -> None:

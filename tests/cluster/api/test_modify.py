@@ -13,6 +13,7 @@ from kvproto.formats.reserved import MANIFEST_MARK, MARK
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long
 def test_clients_of_different_nodes_lose_no_change_while_a_node_dies(cluster):
     nodes, halfway = cluster(), threading.Event()
 

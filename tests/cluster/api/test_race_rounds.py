@@ -93,6 +93,7 @@ def test_tasks_are_held_back_also_for_one_that_sleeps(kit, db):
     assert results(kit, db, lambda: asyncio.run(run())) == WITH_LOST_UPDATES
 
 
+@pytest.mark.long
 def test_requests_of_a_test_client_race(kit, db):
     app = FastAPI()
 

@@ -77,6 +77,7 @@ def used_bytes(db, keyspace):
     return max(each.keyspaces[keyspace]["bytes"] for each in db.status(timeout=60).values() if each)
 
 
+@pytest.mark.long
 def test_replaced_deleted_and_expired_values_free_their_bytes(two_of_three, tmp_path):
     (tmp_path / "file").write_bytes(random.Random(0).randbytes(1_500_000))
     with two_of_three.client(timeout=60) as db:

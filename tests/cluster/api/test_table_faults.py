@@ -102,6 +102,7 @@ def test_a_write_that_fails_or_crashes_leaves_the_index_right(app, name):
     one_write(app, name)
 
 
+@pytest.mark.long
 def test_a_batch_reports_the_outcome_of_each_record(app):
     old, new = {"1": post("ab"), "2": post("a", 2)}, {"1": post("bc"), "3": post("a", 0)}
     for fault in app.kit.each_fault(crashes=True):

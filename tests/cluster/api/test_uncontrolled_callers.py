@@ -98,6 +98,7 @@ def test_the_callers_of_any_event_loop_race(kit, db, run, start):
     assert results(kit, db, lambda: run(main())) == ALL_ORDERS
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="runs only from Python 3.12 on")
 def test_eager_tasks_race(kit, db):
     async def main():
@@ -122,6 +123,7 @@ def test_tasks_race_in_an_async_test_under_uvloop(kit, db):
     assert found == ALL_ORDERS
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("module", [asyncio, uvloop])
 def test_tasks_race_in_a_loop_that_another_thread_already_runs(kit, db, module):
     def run(*coroutines):

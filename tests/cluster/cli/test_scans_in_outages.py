@@ -82,6 +82,7 @@ def test_a_scan_gives_up_if_a_cut_begins_while_it_runs(cluster, tmp_path):
         assert "not all files were saved: at least" in error
 
 
+@pytest.mark.long
 def test_a_scan_survives_an_outage_that_is_shorter_than_the_limit(cluster, monkeypatch, capsys):
     def heal_after_a_refusal(refusal, *limits):
         refusals.append(refusal)

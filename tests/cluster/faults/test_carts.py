@@ -152,6 +152,7 @@ def test_more_concurrent_updates_than_a_key_has_room_for_siblings_all_succeed():
         assert not any("refused a record" in cluster.log(node) for node in cluster.ids)
 
 
+@pytest.mark.long
 def test_concurrent_updates_in_two_healthy_regions_lose_no_item():
     keys = [f"cart{number}" for number in range(10)]
     with (

@@ -88,10 +88,9 @@ def assert_no_problems(problems, missed):
 
 
 CASES = [(fault, nodes) for nodes in (3, 5) for fault in FAULTS]
-IN_CI = ("kill", "lost_reply")
 
 
-@pytest.mark.parametrize(("fault", "nodes"), long_except(CASES, *((fault, 3) for fault in IN_CI)))
+@pytest.mark.parametrize(("fault", "nodes"), long_except(CASES, ("lost_reply", 3)))
 def test_every_call_survives_the_fault_and_the_opposite_change_lasts(fault, nodes):
     callers, missed = run_table(selected(ROWS), FAULTS[fault], nodes=nodes)
 

@@ -96,6 +96,7 @@ def test_other_keys_are_served_while_a_node_is_down_and_another_is_damaged():
         until(lambda: not has_old_store(cluster, "n1"), what="deleting the damaged files")
 
 
+@pytest.mark.long
 def test_damage_at_different_places_of_all_replicas_loses_nothing():
     name, entries = "a collection with a long name " * 3, {}
     for number in range(2_000):

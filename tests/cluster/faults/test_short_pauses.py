@@ -160,6 +160,7 @@ def test_pushes_wait_for_their_paused_node(cluster, db, name, seconds):
     push_through(db, name, lambda: pause(cluster, name, seconds))
 
 
+@pytest.mark.long
 def test_pushes_through_other_nodes_wait_for_a_lists_paused_home(cluster, db):
     addresses = [cluster.node(name).address for name in ("n1", "n2")]
     push_through(db, "home", lambda: pause(cluster, "n3", 1.5), addresses)

@@ -100,6 +100,7 @@ def test_copy_of_a_running_node_refuses_to_start_and_names_the_original(nodes: N
     check(nodes, "old", "n3")
 
 
+@pytest.mark.long
 def test_stale_copy_of_a_dead_node_refuses_to_start(nodes: Nodes) -> None:
     """It must refuse every time, because a supervisor keeps restarting it."""
     nodes.start("n3")

@@ -197,6 +197,7 @@ def test_a_command_fails_if_another_operator_cancels_its_change(cluster):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_the_client_notices_that_its_change_was_cancelled(cluster):
     with cluster(4).client(timeout=60) as db:
         for change, missing in (

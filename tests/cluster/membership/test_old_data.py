@@ -313,7 +313,8 @@ def test_the_regions_of_a_release_survive_a_kill_and_an_upgrade(site):
     site.assert_no_node_crashed()
 
 
-@pytest.mark.parametrize("site", long_except(TOO_OLD, TOO_OLD[-1]), indirect=True)
+@pytest.mark.long
+@pytest.mark.parametrize("site", TOO_OLD, indirect=True)
 def test_a_new_node_among_old_ones_exits_with_advice_and_keeps_its_data(site):
     site.create(site.default_config(3) + SETTINGS)
     site.old_client("write", "values", "outdated_values")

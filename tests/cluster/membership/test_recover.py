@@ -39,6 +39,7 @@ def test_recover_lets_two_surviving_nodes_of_five_continue(cluster: Callable[...
         assert db.get_many(KEYS) == [b"after"] * len(KEYS)
 
 
+@pytest.mark.long
 def test_recover_lets_nodes_that_lost_their_disks_vote_again(cluster, monkeypatch):
     # A request that is sent just before the deadline may get no response, which would leave the
     # result uncertain. The client therefore sends only one.

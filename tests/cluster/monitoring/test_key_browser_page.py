@@ -199,6 +199,7 @@ def test_valid_text_is_shown_as_it_is_and_leads_back_to_its_key(browser):
         assert (texts(browser, "h1"), texts(browser, "pre")) == ([name], ["v"])
 
 
+@pytest.mark.long
 def test_open_key_opens_a_collection(browser):
     search(browser, "room", "Open key")
     assert texts(browser, "#list td a") == ["entry"]

@@ -273,6 +273,7 @@ def test_scripts_with_undeclared_keys_in_opposite_order_lose_no_update(survivors
     assert len(set(numbers)) == len(numbers) >= rounds, replies
 
 
+@pytest.mark.long
 def test_the_first_watch_of_a_large_hash_notices_a_change_of_any_field(survivors):
     fields = [word for number in range(1_000) for word in (f"field{number}", "old")]
 
