@@ -25,7 +25,7 @@ spec:
             matchLabels: {app: kvnode}
       containers:
         - name: kvnode
-          image: localhost/kvnode:0.9.0
+          image: localhost/kvnode:0.10.0
           args:
             - serve
             - --node=n1

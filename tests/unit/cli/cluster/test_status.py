@@ -22,7 +22,7 @@ from tests.unit.cli.builders import Run, topology
 def status_of(node: str) -> kv_pb2.Status:
     return kv_pb2.Status(
         node=node, cluster="kvnode", epoch=2, state="up", incarnation=255, pid=4242,
-        version="0.8.0", records=12_345, bytes=2_000_000, pending_hints=1_200,
+        version="0.9.0", records=12_345, bytes=2_000_000, pending_hints=1_200,
         unproven_partitions=7, peers=[kv_pb2.PeerStatus(node="n9", state="down")],
     )  # fmt: skip
 
@@ -49,13 +49,13 @@ def test_status_shows_the_report_of_a_running_node(run: Run, cluster: LocalClust
         "epoch": 2, "records": 12_345, "bytes": 2_000_000, "reclaimable_bytes": 0,
         "open_conflicts": 0,
         "pending_hints": 1_200, "unproven_partitions": 7,
-        "incarnation": "00000000000000ff", "version": "0.8.0", "peers": {"n9": "down"},
+        "incarnation": "00000000000000ff", "version": "0.9.0", "peers": {"n9": "down"},
         "ailments": [], "why_not_ready": None,
         "failed_jobs": [], "scrub": None,
     }  # fmt: skip
     assert table.splitlines()[2].split("\t") == [
         "n2", cluster.nodes["n2"].address, "4242", "up", "2", "12,345", "2.0 MB", "0", "1,200", "7",
-        "0.8.0",
+        "0.9.0",
     ]  # fmt: skip
 
 
