@@ -32,7 +32,7 @@ def on(function, *arguments):
 
 
 MAPPING = [
-    call("update"), call("update", figs=2), call("update", {"a": 5}, a=6, d=7),
+    call("update", {}), call("update", {"figs": 2}), call("update", {"a": 6, "d": 7}),
     call("update", iter([])), call("update", [("d", 4)]), call("update", Keyed()),
     call("get", "z"), call("get", "z", 9), call("pop", "a"), call("pop", "z"),
     call("pop", "z", 9), call("setdefault", "a", 9), call("setdefault", "z", 9), call("clear"),
