@@ -48,6 +48,7 @@ from kvnode.redis.execution.table import (
     Handler,
     Order,
 )
+from kvnode.redis.execution.takeovers import hand_over
 from kvnode.redis.monitoring.slow_log import SLOW_US
 from kvnode.redis.monitoring.spans import with_span
 from kvnode.redis.monitoring.stats import LOOKUPS, UNKNOWN
@@ -220,6 +221,8 @@ class Wave:
                         share = join_similar(session, name, first.arguments)
                     else:
                         _note_joined(session, first, began_ns, reply)
+                        if session.orphan is not None:
+                            yield from hand_over(session, reply)
                         return [reply]
                 try:
                     reads = stages is not None or first.order is not _PUT
@@ -248,6 +251,8 @@ class Wave:
         finally:
             memory.release()
             session.reply_memory = outer
+        if session.orphan is not None and not is_latched:
+            yield from hand_over(session, replies[0])
         if session.latches.holds and not is_latched:
             release_latches(session)
         return replies

@@ -30,12 +30,15 @@ from typing import NamedTuple, cast
 
 from kvnode.redis.execution.dispatch import QUEUED, WAVE_COMMANDS_MAX, Call, Wave, prepare
 from kvnode.redis.execution.resends import ResendGuard
+from kvnode.redis.execution.takeovers import take_over, work_of
 from kvnode.redis.procedures.driver import Driver, Run
+from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.parser import CommandParser, HttpRequest, ProtocolError
 from kvnode.redis.protocol.replies import CommandError, Reply, encode, error_line
 from kvnode.redis.server.keepalive import KeepAlive
 from kvnode.redis.server.receipts import Receipts
 from kvnode.redis.state.logins import NOBODY
+from kvnode.redis.state.orphans import Orphan, Work
 from kvnode.redis.state.session import Session
 from kvnode.redis.values.attempts import end_writes
 from kvnode.runtime.access.unauthenticated import CONNECTION_BYTES_MAX, Ticket
@@ -142,6 +145,8 @@ class RedisConnection(asyncio.Protocol):
         """The commands that did not fit into an earlier wave, or that it has postponed."""
         self._running: list[Call] = []
         self._wave_run: Run | None = None
+        self._work_in_progress: Work | None = None
+        """What the running wave does, if it is one command that a client may repeat."""
         self._resends = ResendGuard()
         self._keep_alive = KeepAlive(self._keep_waiting)
         self._error: ProtocolError | None = None
@@ -211,6 +216,7 @@ class RedisConnection(asyncio.Protocol):
         """Keep the connection open until the commands that have arrived are answered."""
         self.has_eof = True
         self._is_overdue |= self._is_waiting
+        self._leave_orphan()
         self.session.interrupt()
         self._advance()
         return not self._is_finished
@@ -228,6 +234,7 @@ class RedisConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Go on without replies if the client has only sent and left. Otherwise drop its input."""
         self._is_overdue |= self._has_stayed
+        self._leave_orphan()
         self._receipts.on_connection_lost()
         self._shared.unread_output.forget(self)
         if self.is_closing or self._is_overdue or not self._ticket.is_released:
@@ -370,9 +377,28 @@ class RedisConnection(asyncio.Protocol):
                 self.hang_up()
             self._on_replies([None])
         else:
-            steps = wave.run(self.session, may_postpone=True)
-            run = self._shared.driver.run(steps, self.session.caller, self._on_replies)
+            session, arguments = self.session, wave.calls[0].arguments
+            work = work_of(session, first, arguments) if len(wave.calls) == 1 else None
+            if work is not None and session.host.orphans:
+                steps = self._take_over_or_run(wave, work)
+            else:
+                self._work_in_progress, steps = work, wave.run(session, may_postpone=True)
+            run = self._shared.driver.run(steps, session.caller, self._on_replies)
             self._wave_run = run if self._is_running else None
+
+    def _take_over_or_run(self, wave: Wave, work: Work) -> Steps[list[Reply]]:
+        if (result := (yield from take_over(self.session, work))) is not None:
+            return [result.reply]
+        self._work_in_progress = work
+        return (yield from wave.run(self.session))
+
+    def _leave_orphan(self) -> None:
+        """Let another connection take over a slow command whose client has given up."""
+        work, session = self._work_in_progress, self.session
+        is_slow = self._keep_alive.has_ticked and session.waiter is None
+        if work is not None and self._is_overdue and is_slow:
+            self._work_in_progress, session.orphan = None, Orphan(work)
+            session.host.orphans.append(session.orphan)
 
     def _is_broken(self) -> bool:
         return self._transport.is_closing() or has_failed(self._transport)
@@ -478,6 +504,7 @@ class RedisConnection(asyncio.Protocol):
         if not self._ticket.is_released and self.session.is_authenticated:
             self._ticket.release()
         calls, self._running, self._wave_run = self._running, [], None
+        self._work_in_progress = None
         if postponed := calls[len(replies) :]:
             self._waiting[:0] = postponed
             self.session.host.totals.commands -= len(postponed)

@@ -42,6 +42,7 @@ from kvnode.redis.state.disk_claims import DiskClaims
 from kvnode.redis.state.key_queues import KeyQueues
 from kvnode.redis.state.list_memory import ListMemories
 from kvnode.redis.state.logins import NOBODY, Login
+from kvnode.redis.state.orphans import Orphan, Orphans
 from kvnode.redis.state.shared_calls import SharedCalls
 from kvnode.redis.state.terms import NO_TERMS, Attempt, Terms
 from kvnode.redis.state.waiters import Waiter, Waiters
@@ -135,6 +136,8 @@ class Host:
     commit_numbers: Iterator[int] = field(default_factory=lambda: count(1 + secrets.randbits(62)))
     shared_calls: SharedCalls = field(default_factory=SharedCalls)
     """The calls that concurrent commands can join."""
+    orphans: Orphans = field(default_factory=Orphans)
+    """The running commands whose clients have given up, and may repeat them."""
     index_checks: dict[tuple[str, bytes], int] = field(default_factory=dict)
     """By keyspace and key, when the index of a large sorted set may be checked again, in ms."""
     large_bytes: int = 0
@@ -370,6 +373,8 @@ class Session:
     """Whether commands such as BLPOP wait. They do not inside a transaction or a script."""
     waiter: Waiter | None = None
     """The blocking command that is running, if any."""
+    orphan: Orphan | None = None
+    """Set once the client of the running command has given up, if another can take it over."""
     blocked_ns: int = 0
     """The total time for which commands have been blocked, which is not part of their latency."""
     follow_ups: list[FollowUp] = field(default_factory=list)
