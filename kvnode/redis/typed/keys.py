@@ -27,6 +27,7 @@ from kvnode.core.ring.quorums import write_quorums
 from kvnode.core.ring.topology import Consistency
 from kvnode.core.typed_keys import MEMBER_MARK, KeyType, MemberKey, type_in
 from kvnode.core.versions.hlc import LOGICAL_BITS, Timestamp
+from kvnode.core.versions.resolve import Confidence
 from kvnode.core.versions.types.header import Header
 from kvnode.core.writes.put import Delete, Put
 from kvnode.redis.procedures.steps import (
@@ -330,9 +331,20 @@ class TypedKey:
         host.clock.observe(Timestamp(timestamp), now_ms)
         self.stamp = max(host.clock.tick(now_ms), timestamp + 1)
 
+    @property
+    def may_miss_delete(self) -> bool:
+        """Whether the header was read without a quorum of replicas, as in a network partition."""
+        return bool(self._r) or self.own.confidence == Confidence.STAND_INS
+
     def create(self) -> Steps[None]:
-        """Give the header its type and the request's TTL. This must precede a member's write."""
+        """Give the header its type and the request's TTL. This must precede a member's write.
+
+        The type is written again if the key may have been deleted elsewhere. Otherwise the member
+        would be left without one, and scans and backups would omit it.
+        """
         if self.has_type:
+            if self.may_miss_delete and self.stamp > self.header.created:
+                yield from self._write_header(self.header._replace(created=self.stamp))
             yield from self.renew()
             return
         if self.watermark > self.header.cleared:  # The new header makes the expiry permanent.

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from kvnode.core.base import commits
+from kvnode.core.ring.rights import Role
 from kvnode.redis.commands import transactions
+from kvnode.redis.execution.dispatch import find_command
 from kvnode.redis.values import buffer
 from kvnode.redis.values.buffer import WriteBuffer
 from tests.sim.bugs.planted import everywhere, mutant
@@ -26,9 +28,10 @@ def _unlatched_reader():
     """A transaction that only reads does not keep writers away."""
     queued_keys = transactions.queued_keys
 
-    def unlatched(*arguments):
-        queued = yield from queued_keys(*arguments)
-        return queued if queued.written else queued._replace(latches={})
+    def unlatched(session, commands, watch):
+        queued = yield from queued_keys(session, commands, watch)
+        is_writer = any(Role.WRITE in find_command(each).roles for each in commands)
+        return queued if is_writer or queued.has_script else queued._replace(latches={})
 
     return [(transactions, "queued_keys", unlatched)]
 

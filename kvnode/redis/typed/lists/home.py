@@ -398,7 +398,7 @@ class HomeList:
             key.header, key.has_type = key.header.retire(key.stamp, key.now_ms), False
         if not key.has_type and key.stamp <= memory.retired:
             key.stamp_after(memory.retired)
-        if not key.has_type and key.header.created <= memory.created:
+        if (key.may_miss_delete or not key.has_type) and key.header.created <= memory.created:
             memory.created = max(memory.created, key.stamp)
         yield from key.create()
 

@@ -12,6 +12,7 @@ from unittest.mock import patch
 
 from kvnode.core.messages.events import ReplicaRead
 from kvnode.redis.isolation import key_states
+from kvnode.redis.typed.keys import TypedKey
 from kvnode.runtime.clients.requests import ConditionalCall
 from tests.sim.bugs.planted import history
 from tests.sim.checks.typed_queues import MOVED
@@ -242,7 +243,12 @@ def replica_misses_the_whole_cleanup(**limits):
     return stage
 
 
+_WITHOUT_NEW_HEADER = patch.object(TypedKey, "may_miss_delete", False)
+"""An add leaves the header alone, as if it had read that just before the partition."""
+
+
 @finds("header reaped despite hints", "unchecked after reaping")
+@_WITHOUT_NEW_HEADER
 def member_waits_in_hints_while_the_header_is_reaped():
     stage = replica_misses_the_whole_cleanup()
     a, b, c, d, e = stage.nodes
@@ -260,6 +266,7 @@ def member_waits_in_hints_while_the_header_is_reaped():
 
 
 @finds("hidden by a plain delete")
+@_WITHOUT_NEW_HEADER
 def key_is_deleted_again_just_after_its_header_was_reaped():
     stage = replica_misses_the_whole_cleanup(max_skew_ms=5_000)
     a, b, c, _, _ = stage.nodes
