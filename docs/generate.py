@@ -788,7 +788,11 @@ def limits_page() -> Blocks:
     record = amount(constants.RECORD_BYTES_MAX, "bytes")
     (value,) = (each for each in dataclasses.fields(Limits) if each.name == "value_bytes")
     limits = (
-        ("Key size; in a collection, its name plus the key", constants.KEY_BYTES_MAX, "bytes"),
+        (
+            "Key size, at least a byte; in a collection, with its name",
+            constants.KEY_BYTES_MAX,
+            "bytes",
+        ),
         ("Value size in one request, by default (`value_bytes`)", value.default, "bytes"),
         (
             f"Highest `value_bytes` if n is 3; in general, {record} / (n + 1)",
