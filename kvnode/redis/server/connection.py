@@ -405,7 +405,7 @@ class RedisConnection(asyncio.Protocol):
 
     def _note_waiting(self) -> None:
         self._wait_timer = None
-        if self._is_running or self._waiting or self._backlog:
+        if self._is_running or self._is_scheduled or self._waiting or self._backlog:
             self._keep_alive.start()
         elif self._keep_alive.held:
             self._out.append(self._keep_alive.release())
