@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 
 import pytest
+from xdist.remote import Producer
 from xdist.scheduler import LoadFileScheduling
 from xdist.workermanage import WorkerController
 
@@ -33,9 +34,9 @@ class _Scheduler(LoadFileScheduling):
         super()._assign_work_unit(node)
 
 
-def pytest_xdist_make_scheduler(config: pytest.Config) -> LoadFileScheduling:
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> LoadFileScheduling:
     """Replace the scheduler of `--dist loadfile`."""
-    return _Scheduler(config)
+    return _Scheduler(config, log)
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
