@@ -78,7 +78,9 @@ def test_an_ordinary_table_is_stored_by_its_key_column(trio, tmp_path):
     file = tmp_path / "airports.csv"
     file.write_bytes(b'iata,name,expires\r\nA,old,\r\nA,"two\r\nlines",4102444800\r\n')
 
-    status, output = trio.run("import", str(file), "--key", "iata", "--prefix", "air:", "--use-expiry")
+    status, output = trio.run(
+        "import", str(file), "--key", "iata", "--prefix", "air:", "--use-expiry"
+    )
 
     assert status == 0, output
     assert "1 row replaced an earlier row" in output
