@@ -16,6 +16,7 @@ from kvnode.core.versions.types.counter import CounterState
 from kvnode.core.versions.types.header import Header
 from kvnode.core.writes import put
 from kvnode.core.writes.increment import Increment
+from kvnode.redis.commands import hashes
 from kvnode.redis.execution import dispatch
 from kvnode.redis.execution.table import Order
 from kvnode.redis.isolation import watching
@@ -67,6 +68,12 @@ def _later_header_replaces_the_watermark():
 def _increment_keeps_the_fields_timestamp():
     """A delete removes a field with all its increments if the first of them is older."""
     return [(Increment, "_added_at", lambda *_: 0)]
+
+
+@mutant("count is not restarted", breaks="14-deleted-stays-deleted")
+def _increment_continues_a_deleted_count():
+    """An increment that has seen its hash's deletion adds to the field's old count."""
+    return [(hashes, "restart_field", lambda *_: iter(()))]
 
 
 @mutant("restart cancels later increments", breaks="14-member-stays")

@@ -41,6 +41,7 @@ POPS = ("LPOP", "RPOP", "BLPOP", "LMOVE")
 """The commands that take an item from a list."""
 _TYPE_READ_BY = {command: label for label, command in READS.items()}
 _REPEAT_US = 1_000_000
+"""An increment need not survive a removal if another has come this shortly before it."""
 _SETS_EXPIRY = ("PEXPIREAT", "PERSIST")
 
 

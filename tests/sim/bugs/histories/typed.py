@@ -83,6 +83,19 @@ def field_is_incremented_after_the_other_side_has_deleted_its_hash():
     return stage
 
 
+@finds("count is not restarted")
+def field_is_incremented_after_all_replicas_have_deleted_its_hash():
+    stage = TypedStage(cleanup_grace_ms=3_000)
+    a, b, _ = stage.nodes
+    stage.call(a, f"HINCRBY {KEY} n 1")
+    stage.run(0.5)
+    stage.call(a, f"DEL {KEY}")
+    stage.run(0.5)
+    stage.call(b, f"HINCRBY {KEY} n 4")
+    stage.call(b, f"HGETALL {KEY}")
+    return stage
+
+
 @finds("restart cancels later increments")
 def missed_increment_arrives_while_its_field_is_restarted():
     stage = TypedStage(nodes=5, cleanup_grace_ms=3_000)
