@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from random import Random
 from typing import Any, Self, cast
 
 from argon2 import PasswordHasher
@@ -137,6 +138,7 @@ class RedisSite(Site):
             on_alarm=self.alarms.append,
             fail=self.pump.fail,
         )
+        self.redis.host.random = Random(1)  # Commands do some of their upkeep by chance.
         self.pump._on_evicted = self.redis.on_evicted
 
     def _create_server(self) -> None:

@@ -7,7 +7,6 @@ of a few dozen steps cross them.
 from __future__ import annotations
 
 import cProfile
-import random
 import re
 
 import pytest
@@ -127,7 +126,6 @@ def work_of(run: str, loop: str, filled: str, steps: int) -> int:
     profile = cProfile.Profile()
 
     async def measure(site) -> None:
-        site.redis.host.random = random.Random(1)
         redis = site.connect()
         if filled:
             await redis.pipeline(fill(filled, "k", steps))
