@@ -19,7 +19,7 @@ from kvclient._api.async_claims import AsyncClaims
 from kvclient._api.async_typed import AsyncTypedKeys
 from kvclient._api.async_update_queue import AsyncUpdateTurn
 from kvclient._api.mixins import AsyncCollectionAccess
-from kvclient._base.advice import refuse_lone_bound
+from kvclient._base.advice import refuse_lone_bound, refuse_unnamed_pattern
 from kvclient._calls import responses, validation
 from kvclient._calls.async_connection import AsyncConnection
 from kvclient._calls.async_scan_iterators import AsyncListing
@@ -155,6 +155,7 @@ class AsyncCollection(AsyncCollectionAccess, AsyncClaims):
         )
         return self._items_of(request, validation.row_limit(limit), cursor, timeout)
 
+    @refuse_unnamed_pattern
     def items(self, prefix: Key = b"") -> AsyncListing[tuple[bytes, bytes]]:
         """List the keys with their values, in the order of the keys' bytes.
 
@@ -525,6 +526,7 @@ class AsyncTypedCollection(AsyncCollectionAccess, AsyncTypedKeys[T]):
         )
         return listing.decoded(decode_key, self._format.decode_siblings)
 
+    @refuse_unnamed_pattern
     def items(self, prefix: Key = b"") -> AsyncListing[tuple[str, T]]:
         """List the keys with their values, in the order of the keys' bytes.
 

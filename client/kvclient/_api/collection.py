@@ -20,7 +20,7 @@ from kvclient._api.claims import Claims
 from kvclient._api.mixins import CollectionAccess
 from kvclient._api.typed import TypedKeys
 from kvclient._api.update_queue import UpdateTurn
-from kvclient._base.advice import refuse_lone_bound
+from kvclient._base.advice import refuse_lone_bound, refuse_unnamed_pattern
 from kvclient._calls import responses, validation
 from kvclient._calls.batches import RANGE_DELETE_KEYS
 from kvclient._calls.connection import Connection
@@ -156,6 +156,7 @@ class Collection(CollectionAccess, Claims):
         )
         return self._items_of(request, validation.row_limit(limit), cursor, timeout)
 
+    @refuse_unnamed_pattern
     def items(self, prefix: Key = b"") -> Listing[tuple[bytes, bytes]]:
         """List the keys with their values, in the order of the keys' bytes.
 
@@ -524,6 +525,7 @@ class TypedCollection(CollectionAccess, TypedKeys[T]):
         )
         return listing.decoded(decode_key, self._format.decode_siblings)
 
+    @refuse_unnamed_pattern
     def items(self, prefix: Key = b"") -> Listing[tuple[str, T]]:
         """List the keys with their values, in the order of the keys' bytes.
 

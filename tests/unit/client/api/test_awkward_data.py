@@ -25,6 +25,7 @@ def test_a_named_prefix_is_literal(db, scans, prefix):
     plain = db.keys, db.items, db.rows, db.key_types, db.collections, db.collection_rows
     for scan in (*plain, view.keys, view.items, view.collections, room.range, room.as_text().keys):
         assert [*scan(prefix=prefix)] == []
+    assert [*room.items(prefix=prefix), *room.as_text().items(prefix=prefix)] == []
     assert db.count(prefix=prefix) == view.count(prefix=prefix) == room.count(prefix=prefix) == 0
     assert room.delete_range(prefix=prefix) == 0
     assert {each.prefix for each in scans} == {prefix.encode()}

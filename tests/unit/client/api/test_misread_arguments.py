@@ -64,8 +64,9 @@ def test_get_or_set_computes_if_no_node_can_say_whether_there_is_a_default_ttl(c
 
 @pytest.mark.parametrize("pattern", ["user:*:cart", "*:a", "*a", "a/*b", "a*:b", "a*", "a*b:*c"])
 def test_a_pattern_is_refused_as_an_unnamed_prefix_unless_it_is_bytes(db, pattern):
-    view = db.as_json()
+    view, room = db.as_json(), db.collection("room")
     scans = db.keys, db.items, db.rows, db.key_types, db.collections, db.collection_rows, db.watch
+    scans += room.items, room.as_json().items
     for scan in (*scans, db.count, view.keys, view.items, view.collections, view.count):
         with pytest.raises(InvalidRequest, match="prefix="):
             scan(pattern)
