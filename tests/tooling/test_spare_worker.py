@@ -1,4 +1,4 @@
-"""The spare worker runs only tests with virtual time, and no test is left out because of it."""
+"""The spare worker starts no cluster, and no test is left out because of it."""
 
 import os
 import subprocess
@@ -37,6 +37,16 @@ def test_the_spare_worker_passes_over_clusters_and_has_a_low_priority(tmp_path):
     *others, simulated = run(tmp_path, *clusters, "sim/test_plan.py")
     assert others == [f"gw1 {os.nice(0)}"] * len(clusters)
     assert simulated == f"gw0 {min(os.nice(0) + 5, 19)}"
+
+
+def test_the_spare_worker_begins_with_the_tests_whose_time_is_virtual(tmp_path):
+    workers = run(tmp_path, "docs/test_page.py", "sim/test_plan.py")
+    assert [each.split()[0] for each in workers] == ["gw1", "gw0"]
+
+
+def test_the_spare_worker_goes_on_to_other_unit_tests(tmp_path):
+    workers = run(tmp_path, "cluster/test_nodes.py", "unit/test_client.py")
+    assert [each.split()[0] for each in workers] == ["gw1", "gw0"]
 
 
 def test_a_single_file_runs_although_xdist_keeps_only_one_worker(tmp_path):
