@@ -232,6 +232,7 @@ def test_invalid_arguments_are_refused(kit):
 
 
 @slow
+@pytest.mark.long
 def test_a_cart_keeps_the_items_from_both_sides_of_a_partition(kit, db):
     sides = {"figs": ["n1", "n2"], "limes": ["n3", "n4"]}
     with ExitStack() as stack:

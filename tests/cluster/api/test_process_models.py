@@ -46,10 +46,7 @@ _UNRELATED = re.compile(r"as root|superuser|security_error")
 """Servers warn if they run as root."""
 
 
-@pytest.mark.parametrize(
-    "row",
-    long_except(_ROWS, "gunicorn-gevent", "uwsgi", "celery-prefork"),
-)
+@pytest.mark.parametrize("row", long_except(_ROWS, "gunicorn-gevent", "uwsgi"))
 def test_application_survives_a_node_and_exits_cleanly(survivors, tmp_path, row):
     if row == "uwsgi" and find_spec("pyuwsgi") is None:
         pytest.skip("runs only on Linux on x86-64, with pyuwsgi")

@@ -105,9 +105,8 @@ def test_every_call_survives_the_fault_and_the_opposite_change_lasts(fault, node
     assert_no_problems({each: each.problems for each in callers}, missed)
 
 
-@pytest.mark.parametrize(
-    "pause", long_except(["pause_1.5s", "pause_1.5s_in_mid_call"], "pause_1.5s_in_mid_call")
-)
+@pytest.mark.long
+@pytest.mark.parametrize("pause", ["pause_1.5s", "pause_1.5s_in_mid_call"])
 def test_every_call_of_every_client_succeeds_through_a_pause_with_the_default_settings(pause):
     rows = rows_for(pause, selected([*ROWS, *STOCK_ROWS]))
     callers, missed = run_table(rows, PAUSES[pause], bounds=kvclient.Bounds())

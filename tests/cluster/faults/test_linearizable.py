@@ -196,6 +196,7 @@ def test_kit_rejects_plain_puts_and_gets_with_sloppy_quorums(plain):
     assert result.counterexample[-1] is plain.history.ops[-1]
 
 
+@pytest.mark.long
 def test_porcupine_rejects_plain_puts_and_gets_with_sloppy_quorums(program, plain):
     assert porcupine.check(program, plain.file) == {"default/k": "Illegal"}
 
@@ -203,6 +204,7 @@ def test_porcupine_rejects_plain_puts_and_gets_with_sloppy_quorums(program, plai
 # ---- the model that Porcupine is given ----
 
 
+@pytest.mark.long
 def test_porcupine_agrees_with_brute_force_on_small_histories(program, tmp_path, rng):
     file, expected = tmp_path / "history.jsonl", {}
     with file.open("w", encoding="utf-8") as lines:

@@ -60,6 +60,7 @@ def at_once(work, subjects):
         return list(pool.map(lambda each: (barrier.wait(), work(each))[1], subjects))
 
 
+@pytest.mark.long
 def test_every_call_without_a_condition_works_while_the_link_is_cut(cluster, caplog):
     numbers = count()
 

@@ -23,7 +23,6 @@ from kvproto import kv_pb2
 from kvproto.kv_pb2_grpc import ClusterStub
 from tests.support.processes.nodes import until
 from tests.support.stores import flip_bit, small_disk
-from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -404,8 +403,9 @@ def filled(tmp_path_factory):
         yield cluster, reads, copies
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("case", long_except(_CASES, "table-3-5"))
+@pytest.mark.parametrize("case", _CASES)
 def test_every_read_after_flipped_bits_is_right_or_fails(filled, case):
     (cluster, reads, copies), (kind, count, seed) = filled, case.split("-")
     cluster.kill(*cluster.running)

@@ -9,6 +9,7 @@ import pytest
 
 import kvclient
 from tests.support.processes.releases import LATEST, RELEASES, unpack
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -44,7 +45,7 @@ def assert_clients_refuse(seeds, refusal):
         db.put("k", b"v")
 
 
-@pytest.mark.parametrize("name", ["0.2.0", "0.8.0"])
+@pytest.mark.parametrize("name", long_except(["0.2.0", "0.8.0"], "0.8.0"))
 def test_an_old_cluster_is_refused_and_unchanged_but_can_be_stopped(cluster, trees, name, tmp_path):
     nodes = cluster(3, start=False, program=trees(name).kvnode("serve"))
     nodes.start()

@@ -258,6 +258,7 @@ def assert_commands_are_isolated(nodes: Nodes, key: str) -> None:
             assert {redis("HGET", "cart", "figs") for redis in clients} == {b"%d" % member}
 
 
+@pytest.mark.long
 def test_both_commands_change_the_topology_before_and_during_an_upgrade(
     released: Released, old: Tree, tmp_path: Path
 ) -> None:
