@@ -13,7 +13,7 @@ from unittest.mock import patch
 from kvnode.core.messages.events import ReplicaRead
 from kvnode.redis.isolation import key_states
 from kvnode.redis.typed.keys import TypedKey
-from kvnode.runtime.clients.requests import ConditionalCall
+from kvnode.runtime.clients.requests import ConditionalCall, Read
 from tests.sim.bugs.planted import history
 from tests.sim.checks.typed_queues import MOVED
 from tests.sim.scenarios.stage import is_exchange, is_handoff, is_write
@@ -48,6 +48,9 @@ def spreads_members(message):
 
 
 # ---- deleting and creating a key -------------------------------------------------------------
+
+_WITHOUT_NEW_HEADER = patch.object(TypedKey, "may_miss_delete", False)
+"""An add leaves the header alone, as if it had read that just before the partition."""
 
 
 @finds("unswept")
@@ -104,11 +107,11 @@ def missed_increment_arrives_while_its_field_is_restarted():
     stage.separate((c, d))
     stage.call(a, f"DEL {KEY}")
     stage.call(c, f"HINCRBY {KEY} n 4")
-    held = stage.delay(a, is_member_write)
+    held = stage.delay(a, lambda it: type(it) is Read and it.with_versions)  # before the restart
     restarting = stage.begin(a, f"HINCRBY {KEY} n 16")
     stage.until(lambda: held)
     stage.reconnect()
-    stage.until(lambda: stage.call(c, f"HGET {KEY} n") == stage.call(a, f"HGET {KEY} n") == "5")
+    stage.until(lambda: stage.call(c, f"HVALS {KEY}") == stage.call(a, f"HVALS {KEY}") == ["5"])
     held[0]()
     stage.until(lambda: restarting.outcome)
     return stage
@@ -136,6 +139,7 @@ def one_side_creates_the_key_after_the_other_has_deleted_it():
 
 
 @finds("never restored")
+@_WITHOUT_NEW_HEADER
 def one_side_adds_a_member_after_the_other_has_deleted_the_key():
     stage = TypedStage(nodes=5)
     a, _, c, d, _ = stage.nodes
@@ -254,10 +258,6 @@ def replica_misses_the_whole_cleanup(**limits):
     stage.until(lambda: stage.is_closed(b))
     stage.separate((c, d, e))
     return stage
-
-
-_WITHOUT_NEW_HEADER = patch.object(TypedKey, "may_miss_delete", False)
-"""An add leaves the header alone, as if it had read that just before the partition."""
 
 
 @finds("header reaped despite hints", "unchecked after reaping")
