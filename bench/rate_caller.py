@@ -37,7 +37,7 @@ def _calls(db: Any) -> dict[str, Callable[[str], Any]]:
 
 def _blocking(db: kvclient.Client, call: str, until: float, chance: random.Random) -> int:
     count, function = 0, _calls(db)[call]
-    while time.perf_counter() < until:
+    while not count or time.perf_counter() < until:
         function(chance.choice(_NAMES))
         count += 1
     return count
@@ -76,7 +76,7 @@ def _step(
 async def _repeat(step: Callable[[], Awaitable[int]], callers: int, until: float) -> int:
     async def caller() -> int:
         count = 0
-        while time.perf_counter() < until:
+        while not count or time.perf_counter() < until:
             count += await step()
         return count
 
