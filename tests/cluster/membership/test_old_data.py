@@ -74,7 +74,7 @@ resolve = "siblings"
 consistency = "local"
 """
 BACKUP_FORMATS = {"0.2.0": 1, "0.3.0": 2, "0.4.0": 3}
-"""The format of a backup that holds the kinds of data of these releases."""
+"""The format of a backup that holds the kinds of data of these releases, before 0.9.0."""
 NOT_IN_BACKUPS = ("feeds",)
 IN_EXPORTS = ("values", "large_values", "ttls", "collections", "counters", "touches", "typed_keys")
 *TOO_OLD, _ = RELEASES
@@ -172,7 +172,8 @@ def write_and_save(site):
             if each.name in BACKUP_FORMATS or each.is_at_least("0.4.0"):
                 site.run_old("backup", folder := site.root / f"backup-{each.name}")
                 (snapshot,) = folder.glob("snapshots/*.json")
-                assert f'"format": {BACKUP_FORMATS.get(each.name, 3)},' in snapshot.read_text()
+                oldest = {} if site.release.is_at_least("0.9.0") else BACKUP_FORMATS
+                assert f'"format": {oldest.get(each.name, 3)},' in snapshot.read_text()
                 backups[folder] = [kind for kind in each.kinds if kind not in NOT_IN_BACKUPS]
     return backups
 
@@ -325,8 +326,9 @@ def test_a_new_node_among_old_ones_exits_with_advice_and_keeps_its_data(site):
     site.old_client("write", "siblings")
     assert site.local.running() == ("n1", "n2")
 
-    # The operator goes back to the old release, and then follows the advice for this node.
-    for tree in (site.old, unpack(LATEST, site.root / "latest")):
+    # The operator goes back to the old release, and then takes the next step for this node.
+    following = LATEST if site.release.is_at_least("0.8.0") else RELEASES["0.8.0"]
+    for tree in (site.old, unpack(following, site.root / "following")):
         site.local.stop(["n3"])
         local = LocalCluster(site.directory, program=tree.kvnode("serve"))
         local.start(["n3"])

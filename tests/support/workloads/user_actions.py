@@ -18,11 +18,12 @@ import grpc
 import kvclient
 from kvclient.merges import add_members, members_of, merge_sets
 from kvclient.testing import Cluster
+from kvnode.cli.errors import MAY_LACK_WRITES
 from kvproto import kv_pb2 as pb
 from tests.support.clients import wire
 from tests.support.clients.resp import RespClient, packed
-from tests.support.processes.commands import run
-from tests.support.processes.nodes import until, wait_for_topology
+from tests.support.processes.commands import run, start
+from tests.support.processes.nodes import finished, until, wait_for_topology
 
 TIMEOUT_S = 600
 KEYSPACES = """
@@ -87,6 +88,14 @@ class User(NamedTuple):
     def read(self, *words: object) -> str:
         """Run a command on the keyspace `archive`, and return its output."""
         return self.run(*words, "--keyspace", "archive")
+
+    def copy(self, *words: object) -> str:
+        """Do as `read` for a command that makes a copy, which may say that it may lack writes."""
+        words += ("--keyspace", "archive", "--timeout", TIMEOUT_S)
+        with finished(start(self.cluster, *words)) as process:
+            output, _ = process.communicate(timeout=300)
+        assert process.returncode == (MAY_LACK_WRITES if "may be left out" in output else 0), output
+        return output
 
 
 # ---- the Python client ----
@@ -310,12 +319,12 @@ def _lines(text: str) -> int:
 
 
 def _export(user: User) -> bool:
-    user.read("export", "--out", user.directory / "export.jsonl")
+    user.copy("export", "--out", user.directory / "export.jsonl")
     return _lines((user.directory / "export.jsonl").read_text()) == 2 * len(_OLD)
 
 
 def _save(user: User) -> bool:
-    user.read("save", "", user.directory / "saved")
+    user.copy("save", "", user.directory / "saved")
     return {
         each.name.encode(): each.read_bytes() for each in user.directory.glob("saved/*")
     } == _OLD
@@ -373,7 +382,7 @@ COMMANDS: dict[str, Callable[[User], bool]] = {
     "load of a large file": _load_large,
     "save": _save,
     "verify": lambda user: bool(user.read("verify", user.directory / "files")),
-    "backup": lambda user: f"{2 * len(_OLD)} " in user.read("backup", user.directory / "backup"),
+    "backup": lambda user: f"{2 * len(_OLD)} " in user.copy("backup", user.directory / "backup"),
     "restore": _restore,
     "ring": lambda user: bool(run(user.cluster, "ring")),
     "keyspace list": lambda user: "archive" in run(user.cluster, "keyspace", "list"),
