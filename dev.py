@@ -56,7 +56,7 @@ PARALLEL = ("--numprocesses", str(WORKERS), "--dist", "loadfile", "--no-loadscop
 DURATIONS = ("--durations", "15")
 """Each tier ends with a list of its slowest tests."""
 SPARE_WORKER = ("--numprocesses", str(WORKERS + 1), "-p", "tests.support.spare_worker")
-"""One more worker runs simulations while the clusters wait. The quick tier has too few clusters."""
+"""One more worker runs other tests while the clusters wait. The quick tier has too few clusters."""
 TIERS = {
     "--quick": ("-m", "not slow"),
     "--slow": (*SPARE_WORKER, "-m", "slow and not long"),
