@@ -16,7 +16,7 @@ from xdist.scheduler import LoadFileScheduling
 from xdist.workermanage import WorkerController
 
 _SPARE = "gw0"
-_WITH_CLUSTERS = "tests/cluster/"
+_WITH_CLUSTERS = ("tests/cluster/", "tests/tooling/bench/")
 _WITH_VIRTUAL_TIME = ("tests/property/", "tests/sim/", "tests/unit/core/")
 _NICENESS = 5
 """This leaves the worker a quarter of a busy core, so that none of its tests times out."""

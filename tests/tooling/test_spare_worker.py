@@ -34,6 +34,7 @@ def run(root, *names):
 
 def test_the_spare_worker_passes_over_clusters_and_has_a_low_priority(tmp_path):
     clusters = [f"cluster/test_{number}.py" for number in range(4)]
+    clusters.append("tooling/bench/test_rates.py")
     *others, simulated = run(tmp_path, *clusters, "sim/test_plan.py")
     assert others == [f"gw1 {os.nice(0)}"] * len(clusters)
     assert simulated == f"gw0 {min(os.nice(0) + 5, 19)}"
