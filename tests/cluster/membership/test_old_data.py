@@ -74,7 +74,7 @@ resolve = "siblings"
 consistency = "local"
 """
 BACKUP_FORMATS = {"0.2.0": 1, "0.3.0": 2, "0.4.0": 3}
-"""The format of a backup that holds the kinds of data of these releases, before 0.9.0."""
+"""The oldest backup format that holds each release's data. Since 0.9.0, backups have format 3."""
 NOT_IN_BACKUPS = ("feeds",)
 IN_EXPORTS = ("values", "large_values", "ttls", "collections", "counters", "touches", "typed_keys")
 *TOO_OLD, _ = RELEASES
