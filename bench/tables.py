@@ -20,6 +20,7 @@ from bench.filled import let_rest
 from bench.report import FORMAT
 from bench.target import Wanted
 from kvclient import Client, Index, Table
+from kvclient._api.tables.definitions import document_of
 from kvclient._api.tables.entries import EntryPlan
 from kvclient._base.key_names import Entry
 
@@ -62,7 +63,7 @@ def _fill(db: Client, posts: Table[Post], records: int, rng: random.Random) -> N
     while batch := [*islice(ids, _FILLED_AT_ONCE)]:
         values = {x: posts._format.encode(replace(_post(rng), tags=[])) for x in batch}  # noqa: SLF001
         db.put_many({store.layout.record(each): value for each, value in values.items()})
-        slots = (store.layout.slots(indexes, *each) for each in values.items())
+        slots = (store.layout.slots(indexes, x, document_of(value)) for x, value in values.items())
         entries = [
             x for own in slots for x in EntryPlan(0, {}).cover(own, 0, time.time_ns() // 10**6)
         ]

@@ -343,10 +343,20 @@ class DecodeError(KVError):
         key: The key concerned.
         value: The stored bytes of a hash's value or a list's item, which a pop has removed by then.
             None after other calls.
+        page: After a call of `page`, the `Page` with the other rows and the next token. None after
+            other calls.
     """
 
     key: bytes = b""
     value: bytes | None = None
+    page: Any = None
+
+
+class IncomparableBound(DecodeError, TypeError):
+    """A table's query cannot compare its `start` or `end` with the order of a record.
+
+    They have different types, or only one of them has a time zone. `key` is that of the record.
+    """
 
 
 class Unauthenticated(KVError):

@@ -15,14 +15,15 @@ from kvclient._api.containers.async_handles import AsyncHandles
 from kvclient._api.mixins import AsyncRawAccess
 from kvclient._api.tables.async_store import AsyncScannedKeys
 from kvclient._api.tables.async_table import AsyncTable
-from kvclient._api.tables.definitions import Field, Index
+from kvclient._api.tables.definitions import Index
+from kvclient._api.tables.own_indexes import OwnField
 from kvclient._base.advice import hide_catch_alls, refuse_unnamed_pattern, wrong_call
 from kvclient._calls import validation
 from kvclient._calls.async_feed_reader import read_page
 from kvclient._calls.async_scan_iterators import AsyncListing
 from kvclient._calls.entry_position import EntryPosition
 from kvclient._calls.feed_results import ChangePage, decode_page
-from kvclient._calls.formats import JSON, TEXT, Format, T, codec_format, decode_key
+from kvclient._calls.formats import JSON, JSON_OBJECT, TEXT, Format, T, codec_format, decode_key
 from kvclient._calls.members import RAW, codec_of
 from kvclient._calls.scan_position import ScanPosition, Watch
 from kvclient._calls.validation import Key
@@ -94,7 +95,7 @@ class AsyncKeyspace(
 
         Args:
             name: Up to 64 letters, digits, `_`, `-` or `.`. A record's key is `NAME:ID`.
-            model: The class of the records, as for `as_model`. Without one, they are JSON.
+            model: The class of the records, as for `as_model`. Without one, they are dicts.
             indexes: An `Index` for each name that `find` is to take.
 
         Returns:
@@ -105,13 +106,11 @@ class AsyncKeyspace(
             InvalidRequest: The name of the table or of an index is invalid.
         """
         if model is None:
-            return AsyncTable(self, name, JSON, indexes, Field.untyped, has_hooks=False)
+            return AsyncTable(self, name, JSON_OBJECT, indexes, OwnField.untyped)
         value_format = self.as_model(model)._format  # noqa: SLF001 -- its own view
-        from kvclient._api.tables import model_fields  # noqa: PLC0415 -- it needs pydantic
+        from kvclient._api.tables.model_hooks import own_field  # noqa: PLC0415 -- it needs pydantic
 
-        field_of = partial(model_fields.model_field, cast("Any", model))
-        has_hooks = model_fields.has_hooks(cast("Any", model))
-        return AsyncTable(self, name, value_format, indexes, field_of, has_hooks=has_hooks)
+        return AsyncTable(self, name, value_format, indexes, partial(own_field, cast("Any", model)))
 
     def as_text(self) -> AsyncTypedKeyspace[str]:
         """Return a view of this keyspace whose values are str, stored as UTF-8.

@@ -13,7 +13,8 @@ from kvclient._api.commands import Commands
 from kvclient._api.containers.handles import Handles
 from kvclient._api.feed import Feed
 from kvclient._api.mixins import RawAccess
-from kvclient._api.tables.definitions import Field, Index
+from kvclient._api.tables.definitions import Index
+from kvclient._api.tables.own_indexes import OwnField
 from kvclient._api.tables.store import ScannedKeys
 from kvclient._api.tables.table import Table
 from kvclient._api.typed import TypedKeys
@@ -22,7 +23,7 @@ from kvclient._calls import validation
 from kvclient._calls.entry_position import EntryPosition
 from kvclient._calls.feed_reader import read_page
 from kvclient._calls.feed_results import ChangePage, decode_page
-from kvclient._calls.formats import JSON, TEXT, Format, T, codec_format, decode_key
+from kvclient._calls.formats import JSON, JSON_OBJECT, TEXT, Format, T, codec_format, decode_key
 from kvclient._calls.members import RAW, codec_of
 from kvclient._calls.scan_iterators import Listing
 from kvclient._calls.scan_position import ScanPosition, Watch
@@ -95,7 +96,7 @@ class Keyspace(
 
         Args:
             name: Up to 64 letters, digits, `_`, `-` or `.`. A record's key is `NAME:ID`.
-            model: The class of the records, as for `as_model`. Without one, they are JSON.
+            model: The class of the records, as for `as_model`. Without one, they are dicts.
             indexes: An `Index` for each name that `find` is to take.
 
         Returns:
@@ -106,13 +107,11 @@ class Keyspace(
             InvalidRequest: The name of the table or of an index is invalid.
         """
         if model is None:
-            return Table(self, name, JSON, indexes, Field.untyped, has_hooks=False)
+            return Table(self, name, JSON_OBJECT, indexes, OwnField.untyped)
         value_format = self.as_model(model)._format  # noqa: SLF001 -- its own view
-        from kvclient._api.tables import model_fields  # noqa: PLC0415 -- it needs pydantic
+        from kvclient._api.tables.model_hooks import own_field  # noqa: PLC0415 -- it needs pydantic
 
-        field_of = partial(model_fields.model_field, cast("Any", model))
-        has_hooks = model_fields.has_hooks(cast("Any", model))
-        return Table(self, name, value_format, indexes, field_of, has_hooks=has_hooks)
+        return Table(self, name, value_format, indexes, partial(own_field, cast("Any", model)))
 
     def as_text(self) -> TypedKeyspace[str]:
         """Return a view of this keyspace whose values are str, stored as UTF-8.

@@ -6,12 +6,11 @@ from collections.abc import Awaitable, Callable
 from typing import Never, Self, TypeVar
 
 from kvclient._base.advice import hide_catch_alls, wrong_call
-from kvclient._base.sources import async_listed
 from kvclient._calls import page_tokens
 from kvclient._calls.async_one_pass import AsyncOnePass
 from kvclient._calls.read_ahead import ReadAhead
 from kvclient._calls.scan_position import ScanPosition
-from kvclient.errors import MultipleValues
+from kvclient.errors import DecodeError, KVError, MultipleValues
 from kvclient.results import Page
 from kvproto import kv_pb2 as pb
 from kvproto.formats.parts import MARK
@@ -66,6 +65,8 @@ class AsyncListing(AsyncOnePass[RowT]):
         Raises:
             InvalidRequest: The size is out of range, `after` belongs to no page of these keys, or
                 the listing has a `limit` or a `cursor`.
+            DecodeError: A row is not in a view's format. The error's `page` has the other rows and
+                the next token.
             KVError: As during iteration.
         """
         if unknown:
@@ -73,16 +74,29 @@ class AsyncListing(AsyncOnePass[RowT]):
         scope = self._position.scope
         size, start = page_tokens.page_size(size), page_tokens.position_of(after, scope)
         position = self._position.for_page(size, start)
-        items = await async_listed(AsyncListing(position, self._fetch_page, self._convert))
+        listing, items = AsyncListing(position, self._fetch_page, self._convert), []
+        first_error: DecodeError | None = None
+        while True:
+            try:
+                items.append(await listing.__anext__())
+            except DecodeError as error:
+                first_error = first_error or error
+            except StopAsyncIteration:
+                break
+        page = Page(items, await self._token_after(position))
+        if first_error is not None:
+            first_error.page = page
+            raise first_error
+        return page
+
+    async def _token_after(self, position: ScanPosition) -> str | None:
         if not position.place:
-            return Page(items, None)
+            return None
         # A full page can be the last, which only a search for one more row shows.
         rest = self._position.for_page(1, position.place)
         while not rest.has_entries and (request := rest.next_request()) is not None:
             rest.accept_page(await self._fetch_page(request, None))
-        if not rest.has_entries:
-            return Page(items, None)
-        return Page(items, page_tokens.token_for(rest.place, scope))
+        return page_tokens.token_for(rest.place, self._position.scope) if rest.has_entries else None
 
     def read_ahead(self) -> Self:
         """Read several partitions of a keyspace at once, before their rows are needed.
@@ -97,12 +111,13 @@ class AsyncListing(AsyncOnePass[RowT]):
         return self
 
     def decoded(
-        self, decode: Callable[[RowT], DecodedT], decode_siblings: DecodeSiblings
+        self, decode: Callable[[RowT], DecodedT | None], decode_siblings: DecodeSiblings
     ) -> AsyncListing[DecodedT]:
         """Return a listing that replaces this one, for a typed view.
 
         Args:
-            decode: Converts each row. Its errors are raised during iteration.
+            decode: Converts each row, or returns None to leave it out. Its errors are raised during
+                iteration.
             decode_siblings: Converts the values of a MultipleValues before that is raised.
 
         Returns:
@@ -116,6 +131,19 @@ class AsyncListing(AsyncOnePass[RowT]):
                 decode_siblings(error)
                 raise
             return None if row is None else decode(row)
+
+        return AsyncListing(self._position, self._fetch_page, convert)
+
+    def _ignoring(self, is_ignored: Callable[[KVError], bool]) -> AsyncListing[RowT]:
+        """Return a listing that shares this one's position, and skips the rows with some errors."""
+
+        async def convert(entry: pb.ListEntry) -> RowT | None:
+            try:
+                return await self._convert(entry)
+            except KVError as error:
+                if is_ignored(error):
+                    return None
+                raise
 
         return AsyncListing(self._position, self._fetch_page, convert)
 

@@ -17,6 +17,7 @@ from kvclient._calls.batches import BatchPart, parts_of
 from kvclient._calls.call_hook import CallKind, Hook, OperationsCall, WorkCall
 from kvclient._calls.pipeline import Pipeline
 from kvclient._calls.read_ahead import ReadAhead, fetch_page
+from kvclient._calls.scan_pages import rows_of_ranges
 from kvclient._calls.update_loop import ResultT, Steps, backoff_s, is_crowded_out
 from kvclient._calls.validation import Key
 from kvclient._routing.operation import Operation
@@ -323,6 +324,13 @@ class ConnectionBase(ForkAware, ABC):
     ) -> pb.ListResponse:
         """Return one page of a scan, or raise KVError. `ahead` also requests later pages."""
         work, keys = partial(fetch_page, request, ahead), [request.collection or request.prefix]
+        return self.call(work, timeout, name="scan", kind=CallKind.SCAN, keys=keys)
+
+    def whole_ranges(
+        self, requests: Sequence[pb.ListRequest], timeout: float | None
+    ) -> list[list[pb.ListEntry]]:
+        """Read short ranges of collections concurrently, each to its end, or raise KVError."""
+        work, keys = partial(rows_of_ranges, requests), [each.collection for each in requests]
         return self.call(work, timeout, name="scan", kind=CallKind.SCAN, keys=keys)
 
     def finish_all(

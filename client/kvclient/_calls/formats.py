@@ -341,6 +341,14 @@ def _require_text_keys(value: object) -> None:
                 _require_text_keys(part)
 
 
+def _dump_object(value: Any) -> bytes:
+    if not isinstance(value, dict):
+        raise TypeError(
+            f"a record of a table without a model is a dict, got {type(value).__name__}"
+        )
+    return _dump_json(value)
+
+
 def _is_equal_json(one: Any, other: Any) -> bool:
     return _dump_json(one) == _dump_json(other)  # `==` would equate 1 and true.
 
@@ -348,3 +356,4 @@ def _is_equal_json(one: Any, other: Any) -> bool:
 BYTES: Format[Any] = Format("bytes", value_bytes, bytes)
 TEXT: Format[str] = Format("UTF-8 text", _dump_text, bytes.decode)
 JSON: Format[Any] = Format("JSON", _dump_json, json.loads, _is_equal_json)
+JSON_OBJECT = replace(JSON, dump=_dump_object)

@@ -14,6 +14,7 @@ import json
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import suppress
 from datetime import datetime
+from decimal import Decimal
 from functools import lru_cache, partial
 from inspect import getattr_static
 from typing import Any, Generic, Literal, cast, get_type_hints
@@ -151,6 +152,11 @@ class _Converter(Generic[T]):
             plain = self._plain(value)
             stored = _text(plain)
         except ValueError as error:
+            # pydantic does not convert defaults, so `price: Decimal = 0` holds an int.
+            with suppress(TypeError, ValueError):
+                read = self.load(self._checked(value, _text(self._plain(value, warnings="none"))))
+                plain = self._plain(read)
+                return plain, _text(plain)
             raise _unencodable(value, self.name, self._failing_path(value), error) from None
         return plain, self._checked(value, stored)
 
@@ -270,6 +276,8 @@ def _differs(value: Any, restored: Any) -> bool:
         # In the hour that a zone repeats, `==` is false for equal times in different zones.
         if value.isoformat() == restored.isoformat():
             return False
+    elif isinstance(restored, Decimal) and isinstance(value, float | str):
+        return Decimal(str(value)) != restored
     elif type(value) is type(restored) and getattr_static(type(value), "__eq__") is object.__eq__:
         return False  # Its class cannot compare instances.
     return (value != restored) is True  # The comparison of arrays is an array, and says nothing.

@@ -8,12 +8,11 @@ from collections.abc import Callable
 from typing import Never, Self, TypeVar
 
 from kvclient._base.advice import hide_catch_alls, wrong_call
-from kvclient._base.sources import listed
 from kvclient._calls import page_tokens
 from kvclient._calls.one_pass import OnePass
 from kvclient._calls.read_ahead import ReadAhead
 from kvclient._calls.scan_position import ScanPosition
-from kvclient.errors import MultipleValues
+from kvclient.errors import DecodeError, KVError, MultipleValues
 from kvclient.results import Page
 from kvproto import kv_pb2 as pb
 from kvproto.formats.parts import MARK
@@ -68,6 +67,8 @@ class Listing(OnePass[RowT]):
         Raises:
             InvalidRequest: The size is out of range, `after` belongs to no page of these keys, or
                 the listing has a `limit` or a `cursor`.
+            DecodeError: A row is not in a view's format. The error's `page` has the other rows and
+                the next token.
             KVError: As during iteration.
         """
         if unknown:
@@ -75,16 +76,29 @@ class Listing(OnePass[RowT]):
         scope = self._position.scope
         size, start = page_tokens.page_size(size), page_tokens.position_of(after, scope)
         position = self._position.for_page(size, start)
-        items = listed(Listing(position, self._fetch_page, self._convert))
+        listing, items = Listing(position, self._fetch_page, self._convert), []
+        first_error: DecodeError | None = None
+        while True:
+            try:
+                items.append(listing.__next__())
+            except DecodeError as error:
+                first_error = first_error or error
+            except StopIteration:
+                break
+        page = Page(items, self._token_after(position))
+        if first_error is not None:
+            first_error.page = page
+            raise first_error
+        return page
+
+    def _token_after(self, position: ScanPosition) -> str | None:
         if not position.place:
-            return Page(items, None)
+            return None
         # A full page can be the last, which only a search for one more row shows.
         rest = self._position.for_page(1, position.place)
         while not rest.has_entries and (request := rest.next_request()) is not None:
             rest.accept_page(self._fetch_page(request, None))
-        if not rest.has_entries:
-            return Page(items, None)
-        return Page(items, page_tokens.token_for(rest.place, scope))
+        return page_tokens.token_for(rest.place, self._position.scope) if rest.has_entries else None
 
     def read_ahead(self) -> Self:
         """Read several partitions of a keyspace at once, before their rows are needed.
@@ -99,12 +113,13 @@ class Listing(OnePass[RowT]):
         return self
 
     def decoded(
-        self, decode: Callable[[RowT], DecodedT], decode_siblings: DecodeSiblings
+        self, decode: Callable[[RowT], DecodedT | None], decode_siblings: DecodeSiblings
     ) -> Listing[DecodedT]:
         """Return a listing that replaces this one, for a typed view.
 
         Args:
-            decode: Converts each row. Its errors are raised during iteration.
+            decode: Converts each row, or returns None to leave it out. Its errors are raised during
+                iteration.
             decode_siblings: Converts the values of a MultipleValues before that is raised.
 
         Returns:
@@ -118,6 +133,19 @@ class Listing(OnePass[RowT]):
                 decode_siblings(error)
                 raise
             return None if row is None else decode(row)
+
+        return Listing(self._position, self._fetch_page, convert)
+
+    def _ignoring(self, is_ignored: Callable[[KVError], bool]) -> Listing[RowT]:
+        """Return a listing that shares this one's position, and skips the rows with some errors."""
+
+        def convert(entry: pb.ListEntry) -> RowT | None:
+            try:
+                return self._convert(entry)
+            except KVError as error:
+                if is_ignored(error):
+                    return None
+                raise
 
         return Listing(self._position, self._fetch_page, convert)
 

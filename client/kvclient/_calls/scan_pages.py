@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from copy import deepcopy
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
@@ -104,6 +105,30 @@ async def page_of(
     """
     race = partial(_race_for_page, cluster, request, preferred, shunned)
     return await following_region(cluster, race, timeout_s)
+
+
+async def rows_of_ranges(
+    requests: Sequence[pb.ListRequest], cluster: ClusterConnection, timeout_s: float
+) -> list[list[pb.ListEntry]]:
+    """Return all rows of several scans, which run concurrently, or raise KVError."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + timeout_s
+
+    async def rows_of(request: pb.ListRequest) -> list[pb.ListEntry]:
+        rows: list[pb.ListEntry] = []
+        while True:
+            page = await page_of(cluster, request, max(0, deadline - loop.time()))
+            rows += page.entries
+            if not page.next:
+                return rows
+            request.cursor = page.next
+
+    try:
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(rows_of(deepcopy(each))) for each in requests]
+    except ExceptionGroup as several:
+        raise several.exceptions[0] from None
+    return [each.result() for each in tasks]
 
 
 async def _race_for_page(

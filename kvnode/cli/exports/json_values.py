@@ -10,27 +10,9 @@ from collections import Counter
 from typing import Any
 
 from kvnode.cli.exports.rows import BadRow
-
-quoted = json.JSONEncoder(ensure_ascii=False).encode
-"""Encodes a string, a boolean or None as JSON."""
-
-
-class Number(str):
-    """A JSON number, kept as its original text."""
-
-    __slots__ = ()
-
-
-def encode(value: Any) -> str:
-    """Return a decoded value as compact JSON."""
-    if isinstance(value, Number):
-        return value
-    if isinstance(value, dict):
-        fields = [f"{quoted(name)}:{encode(item)}" for name, item in value.items()]
-        return f"{{{','.join(fields)}}}"
-    if isinstance(value, list):
-        return f"[{','.join([encode(item) for item in value])}]"
-    return quoted(value)
+from kvproto.text.exact_json import Number as Number
+from kvproto.text.exact_json import encode as encode
+from kvproto.text.exact_json import quoted as quoted
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

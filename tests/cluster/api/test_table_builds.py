@@ -305,7 +305,7 @@ def test_a_build_stores_the_fields_that_the_model_computes(db):
 
     old.modify("1", lambda _: Named("Zed"))
     assert [*new.find(name="ada")] == []
-    assert new.build_indexes().indexed == 1
+    assert new.build_indexes(rewrite=True).indexed == 1
     assert [*new.find(name="zed")] == [("1", Folded("Zed"))]
     assert new.build_indexes().indexed == 0
 

@@ -17,7 +17,7 @@ from unittest import mock
 import pytest
 
 from kvclient import KVError, PartialFailure, Uncertain
-from kvclient._api.tables import indexer, query, store
+from kvclient._api.tables import indexer, nominees, query
 from kvclient._api.tables.entries import EntryPlan, WriteId, parse_entries, removable
 from kvclient.testing import Cluster
 from kvclient.testing.call_faults.crashes import Crash
@@ -261,7 +261,7 @@ def test_tasks_that_share_a_client_can_use_a_table_first_at_once(app):
 
 
 def cleanup_ignores_running_writes(patch):
-    patch.setattr(store, "removable", lambda *known: removable(*known[:3], now_ms=1 << 62))
+    patch.setattr(nominees, "removable", lambda *known: removable(*known[:3], now_ms=1 << 62))
 
 
 def entry_names_are_not_unique(patch):
@@ -274,22 +274,19 @@ def slow_writer_trusts_its_entries(patch):
 
 
 def query_trusts_the_entries(patch):
-    def check(self, found, indexes, until):
-        records, stale = real(self, found, indexes, until)
-        for entry in found:
-            records[entry.slot.record_id].slots.add(entry.slot)
-        return records, stale
+    def note(self, record_id, *read):
+        real(self, record_id, *read)
+        self.records[record_id].slots.update(each.slot for each in self._entries[record_id])
 
-    real = store.TableStore.check
-    patch.setattr(store.TableStore, "check", check)
+    real = nominees.Nominees._note
+    patch.setattr(nominees.Nominees, "_note", note)
 
 
 def query_returns_a_record_for_each_entry(patch):
-    def matches(self, count, after):
-        index = self._catalog.complete(self._selection.definition, None)
-        name = self._store.layout.collection(index, self._selection.value)
+    def matches(self, *arguments):
+        name = self._sources()[0].collection
         listed = parse_entries((name, key) for key in self._store.db.collection(name))
-        found = real(self, count, after)
+        found = real(self, *arguments)
         return [x for x in found for entry in listed if entry.slot.record_id == x.record_id]
 
     real = query.Query._matches

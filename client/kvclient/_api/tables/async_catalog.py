@@ -9,20 +9,22 @@ each record is indexed either by its writer or by the build.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from kvclient._api.async_update_queue import AsyncUpdateTurn
-from kvclient._api.tables.async_store import AsyncTableStore, left_s
+from kvclient._api.tables.async_store import AsyncTableStore, is_no_record, left_s
 from kvclient._api.tables.declarations import Declarations, StoredIndex
-from kvclient._api.tables.definitions import Definition
+from kvclient._api.tables.definitions import Definition, is_record
+from kvclient._api.tables.own_indexes import OwnIndex
 from kvclient._base.background import async_sleep, is_background
 from kvclient._calls.formats import Format
 from kvclient.errors import (
     IndexIncomplete,
     InvalidRequest,
+    MultipleValues,
     PermissionDenied,
     Unavailable,
     Uncertain,
@@ -59,8 +61,9 @@ def _in_background() -> Iterator[None]:
 class AsyncCatalog:
     """The stored declarations of one table. `own` are the indexes that the program declares."""
 
-    def __init__(self, store: AsyncTableStore, own: Sequence[Definition]) -> None:
-        self._store, self.own = store, own
+    def __init__(self, store: AsyncTableStore, own: Sequence[OwnIndex]) -> None:
+        self._store, self.own = store, [each for index in own for each in index.definitions]
+        self._needing_model = [each.definition for each in own if each.has_hooks]
         self._name = store.db.name, store.layout.table
         self._stored = store.db.collection(store.layout.declarations.collection)
         self._key = store.layout.declarations.key
@@ -78,18 +81,38 @@ class AsyncCatalog:
         """Return declarations that were read within the interval."""
         return await self._no_older_than(INTERVAL_S, until)
 
-    async def complete(self, definition: Definition, until: float | None) -> StoredIndex:
-        """Return one of the program's own indexes for a query, or raise IndexIncomplete."""
-        index = (await self._no_older_than(INTERVAL_S / 2, until, is_query=True)).find(definition)
-        if index is None or not index.is_complete:
-            index = (await self.read(until, is_query=True)).find(definition)
-        if index is None or not index.is_complete:
+    async def complete(
+        self, definition: Definition, until: float | None
+    ) -> tuple[Declarations, StoredIndex]:
+        """Return the declarations and an own index for a query, or raise IndexIncomplete."""
+        found = await self._no_older_than(INTERVAL_S / 2, until, is_query=True)
+        if (index := found.find(definition)) is None or not index.is_complete:
+            found = await self.read(until, is_query=True)
+        if (index := found.find(definition)) is None or not index.is_complete:
             raise IndexIncomplete(
                 f"the index {definition.name!r} of table {self._store.layout.table!r} is new or "
                 "has changed, and may lack records: call the table's build_indexes() once, or "
                 "wait until a running build has ended"
             )
-        return index
+        return found, index
+
+    async def stop_builds(
+        self, ids: Collection[str], until: float | None, *, is_committed: bool
+    ) -> Declarations:
+        """Keep indexes from becoming complete, because they cannot hold a record.
+
+        One that has become complete meanwhile can still refuse the record, unless it is committed.
+        """
+
+        def stopped(old: Declarations | None) -> Declarations:
+            old = old or Declarations()
+            return old.marking(ids, is_complete=False) if is_committed else old.stopping_builds(ids)
+
+        try:
+            await self._modify(stopped, until)
+        except Uncertain as error:  # This says nothing about the caller's own write.
+            raise Unavailable(f"cannot update the table's indexes: {error}") from error
+        return await self.current(until)
 
     async def wait_for_others(self) -> None:
         """Wait until every process follows the declarations as they are now."""
@@ -163,7 +186,9 @@ class AsyncCatalog:
         """Add the program's indexes. They are complete only if the table has never been used."""
 
         def declared(old: Declarations | None) -> Declarations:
-            return (old or Declarations()).adding(self.own, is_complete=is_empty and old is None)
+            return (old or Declarations()).adding(
+                self.own, is_complete=is_empty and old is None, needing_model=self._needing_model
+            )
 
         try:
             await self._modify(declared)
@@ -172,23 +197,33 @@ class AsyncCatalog:
 
     async def _has_records(self) -> bool:
         with _in_background():
-            keys = self._store.db.keys(self._store.layout.prefix).read_ahead()
-            return await anext(keys, None) is not None
+            listing = self._store.db.items(prefix=self._store.layout.prefix).read_ahead()
+            try:
+                async for _, value in listing._ignoring(is_no_record):  # noqa: SLF001
+                    if is_record(value):
+                        return True
+            except MultipleValues:
+                return True
+        return False
 
-    async def change(self, change: Callable[[Declarations], Declarations]) -> None:
-        """Change the stored declarations, which must exist."""
+    async def change(self, change: Callable[[Declarations], Declarations]) -> Declarations:
+        """Change the stored declarations, which must exist, and return the new ones."""
 
         def changed(old: Declarations | None) -> Declarations:
             if old is None:
                 raise InvalidRequest("the table's keyspace was emptied meanwhile: call this again")
             return change(old)
 
-        await self._modify(changed)
+        return await self._modify(changed)
 
-    async def _modify(self, change: Callable[[Declarations | None], Declarations]) -> None:
+    async def _modify(
+        self, change: Callable[[Declarations | None], Declarations], until: float | None = None
+    ) -> Declarations:
         try:
-            await self._stored._modify(  # noqa: SLF001 -- as a view does
-                _FORMAT, self._key, change, ttl=math.inf, keep_ttl=False, timeout=None
+            changed = await self._stored._modify(  # noqa: SLF001 -- as a view does
+                _FORMAT, self._key, change, ttl=math.inf, keep_ttl=False, timeout=left_s(until)
             )
+            assert changed is not None
+            return changed
         finally:
             _copies.get(self._store.connection, {}).pop(self._name, None)

@@ -1,17 +1,16 @@
-"""Sends the requests for a table's records, entries and entry lists, in batches."""
+"""Sends the requests for a table's records, entries, entry lists and intents, in batches."""
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Sequence
 from copy import copy
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 from kvclient._api.async_collection import AsyncCollection
 from kvclient._api.async_keys import AsyncKeys
-from kvclient._api.tables.declarations import StoredIndex
-from kvclient._api.tables.entries import EntryList, IndexEntry, RecordState, removable
+from kvclient._api.tables.definitions import is_record
+from kvclient._api.tables.entries import EntryList, IndexEntry, RecordState, parse_entries
+from kvclient._api.tables.intents import Intent, intent_prefix, parse_intents
 from kvclient._api.tables.layout import Layout, Slot
 from kvclient._base.key_names import Entry
 from kvclient._base.ttl import exact_expiry
@@ -20,8 +19,9 @@ from kvclient._calls.async_connection_base import LEAST_S
 from kvclient._calls.async_scan_iterators import AsyncListing
 from kvclient._routing.operation import Operation
 from kvclient._sessions.forgetful import FORGETFUL
-from kvclient.errors import InvalidRequest, KVError, WrongType
+from kvclient.errors import KVError, MultipleValues, WrongType
 from kvclient.results import Row
+from kvproto import kv_pb2 as pb
 from kvproto.process.real_time import monotonic
 
 T = TypeVar("T")
@@ -30,6 +30,7 @@ _OPTIONAL_S = 1.0
 """The longest that a call on one record, or a query, waits for a cleanup."""
 _OPTIONAL_OPERATIONS = 1_000
 """A cleanup gets that time once more for each this many of its operations."""
+_RANGES_AT_ONCE = 32
 
 
 def left_s(until: float | None) -> float | None:
@@ -44,18 +45,28 @@ def checked(result: T | KVError) -> T:
     return result
 
 
-class Checked(NamedTuple):
-    """A record to which an entry has led, and its slots in the indexes that were checked."""
+def soon(until: float | None, operations: int = 0) -> float:
+    """Return the deadline for work that a call can do without."""
+    limit = monotonic() + _OPTIONAL_S * (1 + operations / _OPTIONAL_OPERATIONS)
+    return min(until or limit, limit)
 
-    value: bytes | None
-    slots: set[Slot]
+
+def require_success(writes: Iterable[Operation]) -> None:
+    """Raise the first error of some finished writes."""
+    for each in writes:
+        responses.require_answer(each)
+
+
+def is_no_record(error: KVError) -> bool:
+    """Return whether a scan's error is for a key that merely shares the table's prefix."""
+    is_other = isinstance(error, MultipleValues) and not any(map(is_record, error.values))
+    return is_other or isinstance(error, WrongType)
 
 
 class AsyncScannedKeys(AsyncKeys):
     """What a table needs of its keyspace, beyond the calls on single keys."""
 
     collection: Callable[..., AsyncCollection]
-    keys: Callable[..., AsyncListing[bytes]]
     items: Callable[..., AsyncListing[tuple[bytes, bytes]]]
     collection_rows: Callable[..., AsyncListing[tuple[bytes, Row]]]
 
@@ -77,13 +88,13 @@ class AsyncTableStore:
         else:
             await self.connection.finish_all_stored(operations, left_s(until), session)
 
-    async def try_to_run(self, operations: Sequence[Operation], until: float | None) -> int:
-        """Run writes that only save later work, and return how many have succeeded."""
-        soon = monotonic() + _OPTIONAL_S * (1 + len(operations) / _OPTIONAL_OPERATIONS)
-        with suppress(KVError):
-            await self.run(operations, min(until or soon, soon))
-            return sum(each.error is None for each in operations)
-        return 0
+    async def try_to_run(self, operations: Sequence[Operation], until: float | None) -> None:
+        """Run writes that only save later work. Each that may have failed gets an error."""
+        try:
+            await self.run(operations, soon(until, len(operations)))
+        except KVError as error:
+            for each in operations:
+                each.error = error
 
     def get(self, name: Entry) -> Operation:
         """Build the get of a key in one of the table's collections."""
@@ -148,43 +159,59 @@ class AsyncTableStore:
                 states.append(error)
         return states
 
-    async def values(self, ids: Sequence[bytes], until: float | None) -> list[bytes | None]:
-        """Read records with plain gets, or raise KVError. A typed key counts as absent."""
+    async def values(
+        self, ids: Sequence[bytes], until: float | None
+    ) -> list[tuple[bytes | None, int]]:
+        """Read records and their timestamps with plain gets. A typed key counts as absent."""
         gets = [*map(self._get_record, ids)]
         await self.run(gets, until)
         await self.connection.fill(gets, None)
-        return [None if isinstance(x.error, WrongType) else responses.value_of(x) for x in gets]
-
-    async def check(
-        self, entries: Sequence[IndexEntry], indexes: Sequence[StoredIndex], until: float | None
-    ) -> tuple[dict[bytes, Checked], list[IndexEntry]]:
-        """Return the records of entries by their ids, and the entries that may be removed."""
-        by_record: dict[bytes, list[IndexEntry]] = defaultdict(list)
-        for entry in entries:
-            by_record[entry.slot.record_id].append(entry)
-
-        def located(record_id: bytes, value: bytes | None) -> Checked:
-            slots = self.layout.slots(indexes, record_id, value)
-            return Checked(value, {slot for own in slots.values() for slot in own})
-
-        values = await self.values([*by_record], until)
-        records = {x: located(x, value) for x, value in zip(by_record, values, strict=True)}
-        counts = Counter(entry.slot for entry in entries)
-        doubtful = [
-            record_id
-            for record_id, own in by_record.items()
-            if any(counts[x.slot] > 1 or x.slot not in records[record_id].slots for x in own)
+        return [
+            (
+                None if isinstance(each.error, WrongType) else responses.value_of(each),
+                each.timestamp,
+            )
+            for each in gets
         ]
-        stale: list[IndexEntry] = []
-        now_ms = self.connection.wall_ms() if doubtful else 0
-        for record_id, result in zip(doubtful, await self.latest(doubtful, until), strict=True):
-            if isinstance(result, InvalidRequest):
-                continue  # The key holds a counter, for example, which no table has written.
-            state = checked(result)
-            records[record_id] = located(record_id, state.value)
-            slots = self.layout.slots(indexes, record_id, state.value)
-            stale += removable(by_record[record_id], state, slots, now_ms)
-        return records, stale
+
+    async def entries_in(
+        self, slots: Iterable[Slot], until: float | None
+    ) -> dict[bytes, list[IndexEntry]]:
+        """Return the entries in some slots by the ids of their records, or raise KVError."""
+        found: dict[bytes, list[IndexEntry]] = {}
+        rows = await self._ranges([*dict.fromkeys(slots)], pb.LIST_KEYS, until)
+        for entry in parse_entries((collection, row.key) for collection, row in rows):
+            found.setdefault(entry.slot.record_id, []).append(entry)
+        return found
+
+    async def intents(self, ids: Sequence[bytes], until: float | None) -> list[Intent]:
+        """Return the intents of some records, or raise KVError."""
+        ranges = [(self.layout.intents(each), intent_prefix(each)) for each in ids]
+        rows = await self._ranges(ranges, pb.LIST_ITEMS, until)
+        return parse_intents((row.key, row.value) for _, row in rows)
+
+    def intent_name(self, intent: Intent) -> Entry:
+        """Return the name under which an intent is stored."""
+        return Entry(self.layout.intents(intent.record_id), intent.key)
+
+    async def _ranges(
+        self,
+        ranges: Sequence[tuple[bytes, bytes]],
+        what: pb.ListWhat.ValueType,
+        until: float | None,
+    ) -> list[tuple[bytes, pb.ListEntry]]:
+        """Return the rows of short ranges, each given as a collection and a prefix."""
+        rows: list[tuple[bytes, pb.ListEntry]] = []
+        for at in range(0, len(ranges), _RANGES_AT_ONCE):
+            requests = [
+                validation.listing(self.db.name, what, None, collection=collection, prefix=prefix)
+                for collection, prefix in ranges[at : at + _RANGES_AT_ONCE]
+            ]
+            found = await self.connection.whole_ranges(requests, left_s(until))
+            rows += [
+                (x.collection, row) for x, own in zip(requests, found, strict=True) for row in own
+            ]
+        return rows
 
     def deletes(self, entries: Sequence[IndexEntry]) -> list[Operation]:
         """Build the deletes of entries."""

@@ -9,10 +9,9 @@ from typing import Any, Generic, overload
 
 from kvclient._api.async_typed import AsyncTypedKeys
 from kvclient._api.tables.async_build import AsyncBuild, BuildWatch
-from kvclient._api.tables.async_catalog import AsyncCatalog
 from kvclient._api.tables.async_indexer import AsyncIndexer
 from kvclient._api.tables.async_query import AsyncQuery
-from kvclient._api.tables.async_store import AsyncScannedKeys, AsyncTableStore
+from kvclient._api.tables.async_store import AsyncScannedKeys, AsyncTableStore, is_no_record
 from kvclient._api.tables.async_writes import (
     BATCH_RECORDS,
     AsyncRecordModification,
@@ -20,9 +19,10 @@ from kvclient._api.tables.async_writes import (
     single_write,
     write_batch,
 )
-from kvclient._api.tables.definitions import Definition, Field, Index
+from kvclient._api.tables.definitions import Index, is_record
 from kvclient._api.tables.layout import Layout, id_bytes
 from kvclient._api.tables.model_view import ModelView
+from kvclient._api.tables.own_indexes import QUERY_OPTIONS, OwnField, own_indexes
 from kvclient._api.tables.selection import Selection
 from kvclient._base.background import AsyncModifier
 from kvclient._base.sources import AsyncSource, async_chunks, async_collected
@@ -34,9 +34,6 @@ from kvclient._calls.formats import BYTES, Format, T
 from kvclient.errors import InvalidRequest, KVError, PartialFailure, Unavailable
 from kvclient.results import BuildProgress
 from kvproto.process.real_time import monotonic
-
-_QUERY_OPTIONS = "start", "end", "reverse", "timeout"
-_INDEX_NAME_CHARACTERS = 64
 
 
 class AsyncTable(Generic[T]):
@@ -53,18 +50,15 @@ class AsyncTable(Generic[T]):
         name: str,
         value_format: Format[T],
         indexes: Mapping[str, Index] | None,
-        field_of: Callable[[str], Field],
-        *,
-        has_hooks: bool,
+        field_of: Callable[[str], OwnField],
     ) -> None:
         self._db, self._format = db, value_format
         self._view = AsyncTypedKeys(db, value_format)
         self._layout = Layout(name)
-        self._definitions = _definitions({} if indexes is None else indexes, field_of)
+        self._indexes = own_indexes({} if indexes is None else indexes, field_of)
         self._declares_indexes = indexes is not None
-        store, own = AsyncTableStore(db, self._layout), [*self._definitions.values()]
-        model = ModelView(value_format, own, has_hooks)
-        self._indexer = AsyncIndexer(store, AsyncCatalog(store, own), model)
+        model = ModelView(value_format, [*self._indexes.values()])
+        self._indexer = AsyncIndexer(AsyncTableStore(db, self._layout), model)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r} of {self._db!r}>"
@@ -147,6 +141,8 @@ class AsyncTable(Generic[T]):
     def items(self, *, timeout: float | None = None) -> AsyncListing[tuple[str, T]]:
         """List all records, in no particular order. This scans the whole keyspace.
 
+        Other keys with the table's prefix, such as a counter or a set, are left out.
+
         Args:
             timeout: Seconds for each request. Defaults to the client's timeout.
 
@@ -157,12 +153,16 @@ class AsyncTable(Generic[T]):
             KVError: During iteration, as for the `items` of a view.
         """
 
-        def decoded(item: tuple[bytes, bytes]) -> tuple[str, T]:
+        def decoded(item: tuple[bytes, bytes]) -> tuple[str, T] | None:
+            # A model such as `list[int]` has records that are no JSON objects.
+            if not is_record(item[1]) and self._indexer.model.as_read(item[1]) is None:
+                return None
             key, record = self._format.decode_item(item)
             return key.removeprefix(f"{self.name}:"), record
 
-        listing = self._db.items(self._layout.prefix, timeout=timeout)
-        return listing.decoded(decoded, self._format.decode_siblings)
+        listing = self._db.items(prefix=self._layout.prefix, timeout=timeout)
+        records = listing._ignoring(is_no_record)  # noqa: SLF001
+        return records.decoded(decoded, self._format.decode_siblings)
 
     def find(
         self,
@@ -182,7 +182,8 @@ class AsyncTable(Generic[T]):
                 out.
             reverse: Return the last record first. `start` is still the lower bound.
             timeout: Seconds for each batch of reads. Defaults to the client's timeout.
-            **index: The name of exactly one index, with the value to find.
+            **index: The name of exactly one index, with the value to find. It passes through the
+                field's validators and serializers, as it would in a record.
 
         Returns:
             The query, to loop over or to read a `page` of. Making it sends no request.
@@ -192,15 +193,15 @@ class AsyncTable(Generic[T]):
                 field.
             InvalidRequest: The index has no order to bound.
         """
-        if len(index) != 1 or not index.keys() <= self._definitions.keys():
+        if len(index) != 1 or not index.keys() <= self._indexes.keys():
             raise TypeError(
-                f"find() takes the value of exactly one index of {sorted(self._definitions)}, and "
-                f"the options {', '.join(_QUERY_OPTIONS)}, but got {sorted(index)}"
+                f"find() takes the value of exactly one index of {sorted(self._indexes)}, and "
+                f"the options {', '.join(QUERY_OPTIONS)}, but got {sorted(index)}"
             )
         ((name, value),) = index.items()
         validation.timeout_seconds(timeout, 0)
-        selection = Selection.of(self._definitions[name], value, start, end, reverse=reverse)
-        return AsyncQuery(self._indexer, self._format, selection, timeout)
+        selection = Selection.of(self._indexes[name], value, start, end, reverse=reverse)
+        return AsyncQuery(self._indexer, selection, timeout)
 
     async def put(
         self,
@@ -309,6 +310,8 @@ class AsyncTable(Generic[T]):
     async def delete(self, record_id: str, *, timeout: float | None = None) -> bool:
         """Delete a record and its index entries. Deleting an absent record is not an error.
 
+        It also removes the entries that earlier writes and deletes of the record have left behind.
+
         Args:
             record_id: The record's id.
             timeout: Seconds for the whole call, as for `modify`.
@@ -317,7 +320,8 @@ class AsyncTable(Generic[T]):
             Whether the record existed. Of several concurrent callers, one gets True.
 
         Raises:
-            Uncertain: The record may have been deleted. The error's `resolve` completes the call.
+            Uncertain: The record may have been deleted, or may still have entries. The error's
+                `resolve` completes the call, and so does a further `delete`.
             KVError: Any other failure. The record is unchanged.
         """
         removal = single_write(self._indexer, Replacement(id_bytes(record_id), None))
@@ -391,31 +395,36 @@ class AsyncTable(Generic[T]):
             raise PartialFailure(results)
 
     async def build_indexes(
-        self, *, watch: BuildWatch | None = None, cursor: str | None = None
+        self, *, watch: BuildWatch | None = None, cursor: str | None = None, rewrite: bool = False
     ) -> BuildProgress:
         """Build new indexes, and repair all others. Other processes can go on writing meanwhile.
 
         Call it once after you have added or changed an index, and after writes that bypassed the
-        table, such as an import. It scans the keyspace, and writes each record that lacks an entry
-        again, with the indexed fields that the model computes, and with the same expiry. If an
+        table. It scans the keyspace, and writes each record that lacks an entry again. It adds an
+        indexed field that only the model has, and keeps all other values and the expiry. If an
         index is new, it first waits for five seconds.
 
         Args:
             watch: Called after each batch of records or entries, with the progress of this call.
             cursor: The `cursor` of the last progress of an interrupted build, to continue there.
+            rewrite: Store an indexed field as the model reads it, if a validator changes it. By
+                default such a record is reported.
 
         Returns:
             The totals of this call.
 
         Raises:
-            PartialFailure: An index cannot hold some records. `errors` has up to about 1,000 of
-                their ids. Correct or delete them, and call this again.
+            PartialFailure: An index cannot hold some records, or their fields would change. A new
+                one stays incomplete. `errors` has up to about 1,000 of their ids. Correct or delete
+                them, and call this again.
+            IndexIncomplete: Other processes keep writing such records.
             InvalidRequest: The cursor is invalid, or the table's indexes have changed since.
             KVError: A request failed. The build can be continued or repeated.
         """
         if watch is not None:
             validation.require_callable("watch", watch)
-        return await AsyncBuild(self._indexer, watch).build(cursor)
+        build = AsyncBuild(self._indexer, watch, rewrites=conditions.flag("rewrite", rewrite))
+        return await build.build(cursor)
 
     async def drop_unused_indexes(self) -> list[str]:
         """Delete the stored indexes that this handle does not declare, with their entries.
@@ -449,24 +458,3 @@ def _batches(
     writes = map(convert, items) if isinstance(items, Iterator) else iter([*map(convert, items)])
     while batch := {each.record_id: each for each in islice(writes, BATCH_RECORDS)}:
         yield batch
-
-
-def _definitions(
-    indexes: Mapping[str, Index], field_of: Callable[[str], Field]
-) -> dict[str, Definition]:
-    """Validate the `indexes` of a table, and look up their fields."""
-    given: object = indexes
-    if not isinstance(given, Mapping) or not all(isinstance(x, Index) for x in given.values()):
-        raise TypeError('indexes must map names to indexes, as in {"tag": kvclient.Index("tags")}')
-    definitions = {}
-    for name, index in given.items():
-        is_word = isinstance(name, str) and name.isidentifier()
-        if not is_word or len(name) > _INDEX_NAME_CHARACTERS or name in _QUERY_OPTIONS:
-            raise InvalidRequest(
-                f"an index cannot be named {name!r}: find() takes the name as a keyword, so it "
-                f"must be an identifier of up to {_INDEX_NAME_CHARACTERS} characters, other than "
-                f"{', '.join(_QUERY_OPTIONS)}"
-            )
-        order = None if index.order is None else field_of(index.order)
-        definitions[name] = Definition(name, field_of(index.field), order)
-    return definitions

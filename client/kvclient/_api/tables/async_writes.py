@@ -10,22 +10,26 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 from kvclient._api.async_modification import AsyncModification, Found, Write
-from kvclient._api.tables.async_indexer import AsyncIndexer, Attempt
+from kvclient._api.tables.async_indexer import AsyncIndexer
 from kvclient._api.tables.async_store import checked, left_s
+from kvclient._api.tables.attempts import Attempt
 from kvclient._api.tables.entries import RecordState
 from kvclient._base.ttl import TTL
 from kvclient._calls import conditions, validation
 from kvclient._calls.formats import BYTES, Format, T
 from kvclient._calls.update_loop import DELETE
 from kvclient._routing.conditional import ConditionalOperation
-from kvclient.errors import ConditionFailed, KVError, Uncertain, unrepeatable
+from kvclient.errors import ConditionFailed, KVError, Unavailable, Uncertain, unrepeatable
 from kvproto.formats.conditional import Action
 from kvproto.process.real_time import monotonic
 
 BATCH_RECORDS = 256
+
+Repair: TypeAlias = Callable[[bytes], bytes]
+"""Returns the value that a build stores in place of a record."""
 
 
 class Replacement(NamedTuple):
@@ -43,10 +47,11 @@ class AsyncRecordModification(AsyncModification[T]):
 
     indexer: AsyncIndexer
     record_id: bytes
-    is_rewrite: bool = False
+    is_repair: bool = False
     """Whether the write repairs the record's entries, and must therefore rely on none of them."""
     state: RecordState = field(init=False)
     attempt: Attempt = field(init=False)
+    has_committed: bool = False
 
     @classmethod
     def of(
@@ -76,7 +81,11 @@ class AsyncRecordModification(AsyncModification[T]):
     async def _run(self, timeout: float | None) -> bytes | None:
         if self.pending is None:  # The table's first use is not counted towards the timeout.
             await self.indexer.catalog.declare_once(validation.timeout_seconds(timeout, 0) or None)
-        return await super()._run(timeout)
+        until = None if timeout is None else monotonic() + validation.timeout_seconds(timeout, 0)
+        stored = await super()._run(timeout)
+        if stored is None and not self.has_committed:
+            await _erase(self.indexer, [self.record_id], until)
+        return stored
 
     async def write(self, timeout: float | None) -> None:
         """Do as `modify`, for a call that has no result."""
@@ -103,7 +112,7 @@ class AsyncRecordModification(AsyncModification[T]):
 
     def _found(self, results: Sequence[RecordState | KVError]) -> Found:
         state = checked(results[0])
-        self.state = replace(state, entry_list=None) if self.is_rewrite else state
+        self.state = replace(state, entry_list=None) if self.is_repair else state
         return Found(state.value, state.version, state.is_confirmed)
 
     def _carried(self, failure: ConditionFailed) -> Found | None:
@@ -111,10 +120,12 @@ class AsyncRecordModification(AsyncModification[T]):
 
     async def _store(self, value: bytes | None, old: Found, until: float) -> ConditionFailed | int:
         validation.value_bytes(value or b"")
-        self.attempt = attempt = Attempt(self.record_id, self.state, value, self.ttl, self.keep_ttl)
+        self.attempt = attempt = Attempt(
+            self.record_id, self.state, value, self.ttl, self.keep_ttl, self.is_repair
+        )
         await self.indexer.stage([attempt], until)
         if attempt.error is not None:
-            await self.indexer.withdraw([attempt], until)
+            await self.indexer.cleanup.withdraw([attempt], until)
             checked(attempt.error)
         send = self.keys._write_conditionally  # noqa: SLF001 -- as put_if does
         write = partial(send, _operation(self.indexer, attempt), conditions.version_of)
@@ -128,22 +139,38 @@ class AsyncRecordModification(AsyncModification[T]):
             result = await super()._complete(value, write, until)
         except KVError as error:
             if error.outcome == "not applied":
-                await indexer.withdraw([attempt], until)
+                await indexer.cleanup.withdraw([attempt], until)
             raise
         if isinstance(result, ConditionFailed):
-            await indexer.withdraw([attempt], until)
+            await indexer.cleanup.withdraw([attempt], until)
             return result
-        attempt.version = result
+        attempt.version, self.has_committed = result, True
         try:
             await indexer.confirm([attempt], until)
             checked(attempt.error)
+            await indexer.cleanup.tidy([attempt], until)
         except KVError as error:
-            text = f"the record was written, but an index may lack it until resolve(): {error}"
+            state = (
+                "deleted, but an index may show"
+                if value is None
+                else "written, but an index may lack"
+            )
+            text = f"the record was {state} it until resolve(): {error}"
             uncertain = unrepeatable(Uncertain(text, replies=error.replies))
             self.pending, uncertain.resolver = (value, _committed(result)), self.modify
             raise uncertain from error
-        await indexer.tidy([attempt], until)
         return result
+
+
+async def _erase(indexer: AsyncIndexer, ids: Sequence[bytes], until: float | None) -> None:
+    """Complete the earlier deletes of absent records, or raise an error that allows a retry."""
+    try:
+        await indexer.cleanup.erase(ids, until)
+    except KVError as error:
+        if error.outcome == "not applied":
+            raise
+        text = f"the record is absent, but an index may still show it: {error}"
+        raise Unavailable(text, replies=error.replies) from error
 
 
 def _committed(version: int) -> Callable[[float], Awaitable[int]]:
@@ -167,20 +194,20 @@ def _operation(indexer: AsyncIndexer, attempt: Attempt) -> ConditionalOperation:
 
 
 def single_write(
-    indexer: AsyncIndexer, write: Replacement, *, is_rewrite: bool = False
+    indexer: AsyncIndexer, write: Replacement, repair: Repair | None = None
 ) -> AsyncRecordModification[bytes]:
-    """Return the write of one record. A rewrite stores whatever value the record has by then."""
+    """Return the write of one record. A repair starts from the record's latest value."""
     new = DELETE if write.value is None else write.value
     single = AsyncRecordModification.of(
         indexer,
         BYTES,
         write.record_id,
-        lambda old: (old and indexer.model.as_read(old)) if is_rewrite else new,
+        lambda old: (old and repair(old)) if repair else new,
         ttl=write.ttl,
         keep_ttl=write.keep_ttl,
         always_writes=True,
     )
-    single.is_rewrite = is_rewrite
+    single.is_repair = repair is not None
     return single
 
 
@@ -201,6 +228,11 @@ async def write_batch(
         for write, state in zip(writes, states, strict=True)
         if isinstance(state, RecordState) and (write.value is not None or state.version)
     ]
+    absent = sorted({*ids} - errors.keys() - {each.record_id for each in attempts})
+    try:
+        await _erase(indexer, absent, until)
+    except KVError as error:
+        errors |= dict.fromkeys(absent, error)
     return errors | await attempt_batch(indexer, attempts, until)
 
 
@@ -208,8 +240,7 @@ async def attempt_batch(
     indexer: AsyncIndexer,
     attempts: Sequence[Attempt],
     until: float | None,
-    *,
-    is_rewrite: bool = False,
+    repair: Repair | None = None,
 ) -> dict[bytes, KVError]:
     """Complete the writes that begin with these attempts, and return the errors by id."""
     try:
@@ -232,22 +263,22 @@ async def attempt_batch(
     errors = {each.record_id: each.error for each in attempts if each.error is not None}
     lost = [each for each, write in pending.items() if write is None]
     refused = [x for x in attempts if x.error is not None and x.error.outcome == "not applied"]
-    await indexer.withdraw([*lost, *refused], until)
+    await indexer.cleanup.withdraw([*lost, *refused], until)
     committed = [each for each in attempts if each.version]
-    unconfirmed = await _conclude(indexer, committed, until, may_scan=not is_rewrite)
+    unconfirmed = await _conclude(indexer, committed, until)
     pending |= {each: _committed(each.version) for each in unconfirmed}
-    return errors | await _continue_singly(indexer, pending, until, is_rewrite=is_rewrite)
+    return errors | await _continue_singly(indexer, pending, until, repair)
 
 
 async def _conclude(
-    indexer: AsyncIndexer, committed: list[Attempt], until: float | None, *, may_scan: bool
+    indexer: AsyncIndexer, committed: list[Attempt], until: float | None
 ) -> list[Attempt]:
-    """Confirm and tidy committed attempts. Return those that could not be confirmed."""
+    """Confirm and tidy committed attempts. Return those that must be continued singly."""
     try:
         await indexer.confirm(committed, until)
+        await indexer.cleanup.tidy([each for each in committed if each.error is None], until)
     except KVError:
         return committed
-    await indexer.tidy([x for x in committed if x.error is None], until, may_scan=may_scan)
     return [each for each in committed if each.error is not None]
 
 
@@ -255,15 +286,14 @@ async def _continue_singly(
     indexer: AsyncIndexer,
     pending: dict[Attempt, Write | None],
     until: float | None,
-    *,
-    is_rewrite: bool,
+    repair: Repair | None,
 ) -> dict[bytes, KVError]:
     """Resolve or repeat writes one by one. They share one timeout, which each success renews."""
     errors: dict[bytes, KVError] = {}
     succeeded_at = monotonic()
     for attempt, write in pending.items():
         replacement = Replacement(attempt.record_id, attempt.value, attempt.ttl, attempt.keep_ttl)
-        single = single_write(indexer, replacement, is_rewrite=is_rewrite)
+        single = single_write(indexer, replacement, repair)
         single.attempt, single.pending = attempt, (attempt.value, write) if write else None
         timeout = left_s(until or succeeded_at + indexer.store.connection.timeout_s)
         try:

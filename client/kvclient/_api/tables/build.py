@@ -8,28 +8,34 @@ any other writer. It then checks every entry as a query does, which removes the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+import os
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
+from hashlib import blake2b
 from typing import TypeAlias, TypeVar
 
-from kvclient._api.tables.declarations import Declarations
+from kvclient._api.tables.attempts import Attempt
+from kvclient._api.tables.declarations import Declarations, StoredIndex
 from kvclient._api.tables.definitions import document_of
 from kvclient._api.tables.entries import IndexEntry, RecordState, parse_entries
-from kvclient._api.tables.indexer import Attempt, Indexer
+from kvclient._api.tables.indexer import Indexer
+from kvclient._api.tables.intents import parse_intents
 from kvclient._api.tables.layout import id_bytes
-from kvclient._api.tables.store import checked
+from kvclient._api.tables.nominees import Nominees
+from kvclient._api.tables.store import checked, is_no_record, require_success
 from kvclient._api.tables.writes import BATCH_RECORDS, attempt_batch
-from kvclient._base.key_names import Entry
+from kvclient._base.key_names import Entry, describe
 from kvclient._calls import page_tokens, responses
 from kvclient._calls.formats import decode_key
 from kvclient._calls.scan_iterators import Listing
 from kvclient.errors import (
     DecodeError,
+    IndexIncomplete,
     InvalidRequest,
     KVError,
     MultipleValues,
     PartialFailure,
-    WrongType,
 )
 from kvclient.results import BuildProgress, Row
 
@@ -38,21 +44,29 @@ BuildWatch: TypeAlias = Callable[[BuildProgress], object]
 
 _MOST_UNFIT = 1_000
 """A build ends once it has found this many records that it cannot index."""
+_ROUNDS = 3
+"""The most scans of the records. One is repeated if a writer has stopped the build."""
+_MARK_BYTES = 8
 
 
 class Build:
     """One call of `build_indexes` or `drop_unused_indexes`."""
 
-    def __init__(self, indexer: Indexer, watch: BuildWatch | None = None) -> None:
-        self._indexer, self._watch = indexer, watch
-        self._store, self._catalog, self._layout = (
-            indexer.store,
-            indexer.catalog,
-            indexer.store.layout,
-        )
+    def __init__(
+        self, indexer: Indexer, watch: BuildWatch | None = None, *, rewrites: bool = False
+    ) -> None:
+        self._indexer, self._watch, self._rewrites = indexer, watch, rewrites
+        self._store, self._catalog = indexer.store, indexer.catalog
+        self._layout = indexer.store.layout
         self._progress = BuildProgress(0, 0, 0, "")
         self._scope: tuple[object, ...] = ()
+        self._mark = bytes(_MARK_BYTES)
+        """A hash of the builds that the scan of the records is for."""
+        self._targets: list[str] = []
+        """The ids of the indexes that must hold every record."""
         self._unfit: dict[str | bytes, KVError] = {}
+        self._failed: set[str] = set()
+        """The ids of the indexes that lack one of the unfit records."""
 
     def build(self, cursor: str | None) -> BuildProgress:
         """Index all records, mark the indexes as complete, and remove what is stale."""
@@ -60,21 +74,61 @@ class Build:
             return self._progress
         declarations = self._catalog.read(None)
         self._scope = self._store.db.name, self._layout.table, declarations.ids
-        first, at = self._position(cursor)
-        if cursor is None and not all(each.is_complete for each in declarations.indexes):
-            self._catalog.wait_for_others()
-        db, layout = self._store.db, self._layout
+        self._targets = [each.id for each in declarations.indexes if self._is_target(each)]
+        first, mark, at = self._position(cursor)
         if first == 0:
-            self._step(0, db.rows(layout.prefix, cursor=at), self._index_records)
+            self._complete(declarations, mark, at)
+            at = None
+        sweeps = (
+            (self._layout.index_prefix, self._sweep),
+            (self._layout.list_prefix, self._sweep_lists),
+            (self._layout.intent_prefix, self._sweep_intents),
+        )
+        for number, (prefix, sweep) in enumerate(sweeps, 1):
+            if number >= first:
+                self._step(number, self._store.db.collection_rows(prefix, cursor=at), sweep)
+                at = None
+        return replace(self._progress, cursor="")
+
+    def _is_target(self, index: StoredIndex) -> bool:
+        """Return whether the build is for an index. Another program's may have been abandoned."""
+        own = self._catalog.own
+        return index.is_complete or (index.definition in own if own else not index.needs_model)
+
+    def _complete(self, declarations: Declarations, mark: bytes, at: str | None) -> None:
+        """Index the records, and complete each index that holds them all."""
+        for _ in range(_ROUNDS):
+            builds = self._builds(declarations)
+            if at is None or _mark_of(builds) != mark:
+                builds, at = self._begin(builds), None
+            self._mark = _mark_of(builds)
+            rows = self._store.db.rows(self._layout.prefix, cursor=at)
+            self._step(0, rows, self._index_records)
+            done = {index: name for index, name in builds.items() if index not in self._failed}
+            if done and len(self._unfit) < _MOST_UNFIT:
+                declarations = self._catalog.change(partial(Declarations.completing, builds=done))
             if self._unfit:
                 raise PartialFailure(self._unfit)
-            self._catalog.change(lambda old: old.marking(declarations.ids, is_complete=True))
+            if not self._builds(declarations):
+                return
             at = None
-        if first <= 1:
-            self._step(1, db.collection_rows(layout.index_prefix, cursor=at), self._sweep)
-            at = None
-        self._step(2, db.collection_rows(layout.list_prefix, cursor=at), self._sweep_lists)
-        return replace(self._progress, cursor="")
+        raise IndexIncomplete(
+            f"a new index of table {self._layout.table!r} cannot hold records that other processes "
+            "keep writing: change the index, or the program that writes them"
+        )
+
+    def _builds(self, declarations: Declarations) -> dict[str, str]:
+        """Return the name of the build of each incomplete target, by the index's id."""
+        indexes = (each for each in declarations.indexes if each.id in self._targets)
+        return {each.id: each.build for each in indexes if not each.is_complete}
+
+    def _begin(self, builds: dict[str, str]) -> dict[str, str]:
+        """Announce the build of the incomplete indexes, and wait until every writer knows them."""
+        if builds:
+            name = os.urandom(8).hex()
+            builds = self._builds(self._catalog.change(lambda old: old.building(builds, name)))
+            self._catalog.wait_for_others()
+        return builds
 
     def drop_unused(self) -> list[str]:
         """Remove the indexes that the program does not declare, and return their names."""
@@ -88,10 +142,10 @@ class Build:
             catalog.change(lambda old: old.dropping(ids))
             catalog.wait_for_others()
         self._step(1, self._store.db.collection_rows(self._layout.index_prefix), self._sweep)
-        return [each.definition.name for each in unused]
+        return [each.definition.name for each in unused if not each.is_companion]
 
-    def _position(self, cursor: str | None) -> tuple[int, str | None]:
-        """Return the step at which a cursor continues, and the cursor of its scan."""
+    def _position(self, cursor: str | None) -> tuple[int, bytes, str | None]:
+        """Return the step at which a cursor continues, its mark, and the cursor of its scan."""
         try:
             position = page_tokens.position_of(cursor, self._scope)
         except InvalidRequest:
@@ -99,7 +153,9 @@ class Build:
                 "the cursor is not from a build of this table with its current indexes: call "
                 "build_indexes() without one"
             ) from None
-        return (0, None) if position is None else (position[0], position[1:].decode())
+        if position is None:
+            return 0, b"", None
+        return position[0], position[1 : 1 + _MARK_BYTES], position[1 + _MARK_BYTES :].decode()
 
     def _step(
         self,
@@ -113,7 +169,7 @@ class Build:
             if len(self._unfit) >= _MOST_UNFIT:
                 return
             if not self._unfit:  # A continued build must come back to those records.
-                position = bytes([number]) + listing.cursor.encode()
+                position = bytes([number]) + self._mark + listing.cursor.encode()
                 cursor = page_tokens.token_for(position, self._scope)
                 self._progress = replace(self._progress, cursor=cursor)
             if self._watch is not None:
@@ -121,14 +177,13 @@ class Build:
 
     def _batches(self, listing: Listing[RowT]) -> Iterator[list[RowT]]:
         rows: list[RowT] = []
+        listing = listing._ignoring(is_no_record)  # noqa: SLF001
         while True:
             try:
                 row = next(listing, None)
-            except WrongType:
-                continue  # A hash or another typed key is no record.
             except MultipleValues as error:
                 if error.collection is None and error.key is not None:
-                    self._unfit[error.key.removeprefix(self._layout.prefix)] = error
+                    self._report(error.key.removeprefix(self._layout.prefix), error)
                 continue
             if row is None:
                 yield rows
@@ -140,21 +195,26 @@ class Build:
 
     # ---- records ----
 
+    def _report(self, name: str | bytes, error: KVError, ids: Iterable[str] | None = None) -> None:
+        """Note a record that some indexes lack, or else all of them."""
+        self._unfit.setdefault(name, error)
+        self._failed.update(self._targets if ids is None else ids)
+
     def _index_records(self, rows: list[Row]) -> None:
         ids = [each for row in rows if (each := self._record_id(row)) is not None]
         declarations = self._catalog.current(None)
         states: dict[bytes, RecordState] = {}
         for record_id, result in zip(ids, self._store.latest(ids, None), strict=True):
             if isinstance(result, InvalidRequest):
-                self._unfit[record_id.decode()] = result
+                self._report(record_id.decode(), result)
             elif (state := checked(result)).value is not None:
                 states[record_id] = state
-        attempts = self._rewrites(states, declarations)
-        errors = attempt_batch(self._indexer, attempts, None, is_rewrite=True)
+        attempts = self._repairs(states, declarations)
+        errors = attempt_batch(self._indexer, attempts, None, self._filled)
         for record_id, error in errors.items():
-            self._unfit[record_id.decode()] = error
             if not isinstance(error, InvalidRequest):
                 raise error
+            self._report(record_id.decode(), error)
         self._count(records=len(ids), indexed=len(attempts) - len(errors))
 
     def _record_id(self, row: Row) -> bytes | None:
@@ -165,32 +225,45 @@ class Build:
         try:
             return id_bytes(decode_key(record_id))
         except (DecodeError, InvalidRequest) as error:
-            self._unfit[record_id] = error
+            self._report(record_id, error)
             return None
 
-    def _rewrites(
+    def _filled(self, stored: bytes) -> bytes:
+        return self._indexer.model.filled(stored, replaces=self._rewrites).value
+
+    def _value_to_store(self, record_id: bytes, stored: bytes, declarations: Declarations) -> bytes:
+        """Return a record with the fields that the model adds. Report it if a target lacks it."""
+        value, differences = self._indexer.model.filled(stored, replaces=self._rewrites)
+        targets = [each for each in declarations.indexes if each.id in self._targets]
+        errors = self._indexer.refusals(targets, record_id, document_of(value))
+        for index in targets:
+            if path := differences.get(index.definition):
+                advice = "" if self._rewrites else ", or call build_indexes(rewrite=True)"
+                errors[index] = InvalidRequest(
+                    f"the model changes the stored field {path!r} of the record "
+                    f"{describe(self._layout.record(record_id))}, so the index "
+                    f"{index.definition.name!r} would not find it: write the record again{advice}"
+                )
+        for index, error in errors.items():
+            self._report(record_id.decode(), error, [index.id])
+        return value
+
+    def _repairs(
         self, states: dict[bytes, RecordState], declarations: Declarations
     ) -> list[Attempt]:
         """Return an attempt for each record that lacks an entry, or may lack one."""
         store, attempts = self._store, []
-        values = {x: self._indexer.model.as_read(state.value or b"") for x, state in states.items()}
+        values = {
+            x: self._value_to_store(x, y.value or b"", declarations) for x, y in states.items()
+        }
         expected: list[tuple[bytes, IndexEntry]] = []
         for record_id, state in states.items():
-            try:
-                slots = store.layout.slots(
-                    declarations.indexes,
-                    record_id,
-                    values[record_id],
-                    is_strict=True,
-                    own=self._catalog.own,
-                )
-            except InvalidRequest as error:
-                self._unfit[record_id.decode()] = error
-                continue
-            listed = state.listed(slots) if values[record_id] == state.value else {}
+            value = values[record_id]
+            slots = store.layout.slots(declarations.indexes, record_id, document_of(value))
+            listed = state.listed(slots) if value == state.value else {}
             expected += [(record_id, IndexEntry(*each)) for each in listed.items()]
             lasting = sum(each.lasts_for(state.expires_ms) for each in listed.values())
-            if lasting < sum(map(len, slots.values())):
+            if lasting < sum(map(len, slots.values())) or value != state.value:
                 attempts.append(record_id)
         gets = [store.get(Entry(entry.slot.collection, entry.key)) for _, entry in expected]
         store.run(gets, None)
@@ -198,9 +271,12 @@ class Build:
             if not responses.is_found(get):
                 states[record_id] = replace(states[record_id], entry_list=None)
                 attempts.append(record_id)
-        return [Attempt(x, states[x], values[x], None, True) for x in dict.fromkeys(attempts)]
+        return [
+            Attempt(each, states[each], values[each], None, keep_ttl=True, is_repair=True)
+            for each in dict.fromkeys(attempts)
+        ]
 
-    # ---- entries and lists ----
+    # ---- entries, lists and intents ----
 
     def _sweep(self, rows: list[tuple[bytes, Row]]) -> None:
         """Remove the stale entries among these, and all those of dropped indexes."""
@@ -210,7 +286,11 @@ class Build:
         ids, known = [self._layout.index_id(x.slot.collection) for x in entries], declarations.ids
         declared = [entry for entry, index in zip(entries, ids, strict=True) if index in known]
         indexes = [each for each in declarations.indexes if each.id in ids]
-        _, stale = self._store.check(declared, indexes, None)
+        nominees = Nominees(self._store, declared, indexes)
+        nominees.read(None)
+        stale, errors = nominees.confirm(nominees.doubtful(), None)
+        if errors:
+            raise errors[0]
         dropped = {*entries} - {*declared}
         self._delete([Entry(x.slot.collection, x.key) for x in (*stale, *dropped)])
         self._count(removed=len(stale) + len(dropped))
@@ -219,16 +299,23 @@ class Build:
         """Remove the entry lists of absent records."""
         values = self._store.values([row.key for _, row in rows], None)
         pairs = zip(rows, values, strict=True)
-        self._delete([Entry(name, row.key) for (name, row), value in pairs if value is None])
+        self._delete([Entry(name, row.key) for (name, row), (value, _) in pairs if value is None])
+
+    def _sweep_intents(self, rows: list[tuple[bytes, Row]]) -> None:
+        """Remove the intents of writes that have ended without their cleanup."""
+        self._indexer.cleanup.sweep(parse_intents((x.key, x.value) for _, x in rows), None)
 
     def _delete(self, names: Sequence[Entry]) -> None:
         deletes = [*map(self._store.delete, names)]
         self._store.run(deletes, None)
-        for each in deletes:
-            responses.require_answer(each)
+        require_success(deletes)
 
     def _count(self, *, records: int = 0, indexed: int = 0, removed: int = 0) -> None:
         old = self._progress
         self._progress = BuildProgress(
             old.records + records, old.indexed + indexed, old.removed + removed, old.cursor
         )
+
+
+def _mark_of(builds: dict[str, str]) -> bytes:
+    return blake2b(repr(builds).encode(), digest_size=_MARK_BYTES).digest()

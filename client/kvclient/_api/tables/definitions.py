@@ -6,13 +6,14 @@ process can maintain an index that its own program does not mention. This module
 
 from __future__ import annotations
 
+import builtins
 import json
 from codecs import BOM_UTF8
 from dataclasses import KW_ONLY, dataclass
 from decimal import Decimal
 from typing import Any, NamedTuple, TypeAlias
 
-from kvclient._api.tables.sort_keys import NO_VALUE, Kind, parsed, sort_key
+from kvclient._api.tables.sort_keys import NO_VALUE, Kind, kind_of_type, parsed, sort_key
 from kvclient.bounds import INDEX_ORDER_BYTES, INDEX_VALUES
 
 Document: TypeAlias = dict[str, Any]
@@ -30,11 +31,17 @@ class Index:
             set, and not at all if the field is missing or None. `a.b` names a nested field.
         order: The field by which the results are sorted, and which a query can bound. Records
             without it come first. Ties, and all records if this is None, are sorted by id.
+        type: The type of the field or of its items, if no model declares it: `str`, `int`, `float`,
+            `Decimal`, `bool`, `datetime`, `date`, `time` or `UUID`. Puts and queries of another
+            type are refused. Either of `int` and `float` allows all numbers.
+        order_type: The same for the order.
     """
 
     field: str
     _: KW_ONLY
     order: str | None = None
+    type: builtins.type | None = None
+    order_type: builtins.type | None = None
 
     def __post_init__(self) -> None:
         for path in (self.field, "id" if self.order is None else self.order):
@@ -48,6 +55,15 @@ class Index:
                 f"order={self.order!r} would be the name of a field: leave out the minus, and pass "
                 "reverse=True to find()"
             )
+        types: tuple[object, ...] = self.type, self.order_type
+        for each in types:
+            if each is not None and not (isinstance(each, type) and kind_of_type(each)):
+                raise TypeError(
+                    "the type of an Index must be str, int, float, Decimal, bool, datetime, date, "
+                    f"time or UUID, got {each!r}"
+                )
+        if self.order is None and self.order_type is not None:
+            raise TypeError("an Index without an order takes no order_type")
 
 
 class Step(NamedTuple):
@@ -83,15 +99,19 @@ class Field(NamedTuple):
         """Return their distinct keys in order. With `checks_types`, others raise ValueError."""
         return sorted(self._by_key(document, checks_types=checks_types))
 
-    def _by_key(self, document: Document, *, checks_types: bool) -> dict[bytes, object]:
+    def members(self, document: Document) -> list[object]:
+        """Return the field's JSON values in a record, other than null, whatever their types."""
         found: list[Any] = [document]
         for step in self.steps:
             outer, found = found, []
             for each in outer:
                 if isinstance(each, dict):
                     _collect(_member(each, step), found)
+        return found
+
+    def _by_key(self, document: Document, *, checks_types: bool) -> dict[bytes, object]:
         values: dict[bytes, object] = {}
-        for each in found:
+        for each in self.members(document):
             try:
                 value = parsed(self.kind, each)
                 values[sort_key(self.kind, value)] = value
@@ -142,6 +162,11 @@ class Definition(NamedTuple):
             limit = f"the limit for an order is {INDEX_ORDER_BYTES:,}"
             raise ValueError(f"field {self.order.path!r} has {size:,} bytes, and {limit}")
         return values, order
+
+
+def is_record(stored: bytes) -> bool:
+    """Return whether a value is meant as a record, unlike a counter with the table's prefix."""
+    return stored.removeprefix(BOM_UTF8).lstrip().startswith(b"{")
 
 
 def document_of(stored: bytes | None) -> Document | None:

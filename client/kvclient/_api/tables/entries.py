@@ -26,6 +26,7 @@ ABANDONED_MS = 60_000
 """The age from which an entry may be removed although its write could still succeed."""
 MARGIN_MS = 2 * ABANDONED_MS
 """How much later than its record a new entry expires. The record's TTL counts from its commit."""
+_SKEW_MS = 1_000
 
 _WRITE_ID = struct.Struct(">QQQ8s")
 
@@ -60,6 +61,10 @@ class WriteId(NamedTuple):
         if not (self.expires_ms and record_expires_ms):
             return self.expires_ms == record_expires_ms
         return abs(self.expires_ms - entry_expiry(record_expires_ms)) <= MARGIN_MS // 2
+
+    def was_due(self, now_ms: int) -> bool:
+        """Return whether the expiry that this write gave to its record has come."""
+        return 0 < self.expires_ms <= now_ms + MARGIN_MS + _SKEW_MS
 
 
 def entry_expiry(record_expires_ms: int) -> int:
@@ -139,6 +144,12 @@ class RecordState:
         """Whether the entry list is that of this version."""
         return self.entry_list is not None and self.entry_list.version == self.version
 
+    @property
+    def committed(self) -> set[WriteId]:
+        """The writes that the stored list names, which have therefore succeeded."""
+        lists = self.entry_list.writes.values() if self.entry_list else ()
+        return {write for writes in lists for write in writes}
+
     def listed(self, slots: Slots) -> dict[Slot, WriteId]:
         """Return the entries that this version is known to have, given its slots."""
         writes = self.entry_list.writes if self.entry_list and self.has_own_list else {}
@@ -146,28 +157,32 @@ class RecordState:
         return {slot: write for each in pairs for slot, write in each}
 
 
+def unneeded(entries: Iterable[IndexEntry], state: RecordState, slots: Slots) -> list[IndexEntry]:
+    """Return those entries of one record that a version with these slots does not rely on."""
+    held, listed = {slot for own in slots.values() for slot in own}, state.listed(slots)
+    return [x for x in entries if x.slot not in held or listed.get(x.slot, x.write) != x.write]
+
+
 def removable(
-    entries: Iterable[IndexEntry], state: RecordState, slots: Slots, now_ms: int
+    entries: Iterable[IndexEntry],
+    state: RecordState,
+    slots: Slots,
+    now_ms: int,
+    committed: Iterable[WriteId] = (),
 ) -> list[IndexEntry]:
     """Return those entries of one record that no committed or future version relies on.
 
-    `state` must be confirmed, and must have been decided after its list was read and after
-    `now_ms`. `slots` are those of its value.
+    `state` must be confirmed, and must have been decided after its list was read, after `now_ms`
+    and after the `committed` writes. `slots` are those of its value.
     """
-    held = {slot for own in slots.values() for slot in own}
-    listed = state.listed(slots)
-    lists = state.entry_list.writes.values() if state.entry_list else ()
-    committed = {write for writes in lists for write in writes}
-
-    def is_needed(entry: IndexEntry) -> bool:
-        return entry.slot in held and listed.get(entry.slot, entry.write) == entry.write
+    succeeded = state.committed.union(committed)
 
     def has_ended(write: WriteId) -> bool:
         # A write that creates the record can succeed whenever the record is absent again.
         is_overtaken = 0 < write.base < state.version
-        return is_overtaken or write in committed or now_ms - write.began_ms > ABANDONED_MS
+        return is_overtaken or write in succeeded or now_ms - write.began_ms > ABANDONED_MS
 
-    return [each for each in entries if has_ended(each.write) and not is_needed(each)]
+    return [each for each in unneeded(entries, state, slots) if has_ended(each.write)]
 
 
 @dataclass(slots=True)
@@ -183,18 +198,19 @@ class EntryPlan:
     """All entries that this attempt has sent."""
     slots: Slots = field(default_factory=dict)
     expires_ms: int = 0
-    planned_ms: int = 0
+    write: WriteId = field(init=False)
+    """The id of the entries that `cover` has planned last."""
     first_ms: int = 0
     """A time before the commit. `cover` can run again after it."""
 
     def is_old(self, now_ms: int) -> bool:
         """Return whether the entries may be taken for abandoned, or may expire too early."""
-        return now_ms - self.planned_ms > ABANDONED_MS // 2
+        return now_ms - self.write.began_ms > ABANDONED_MS // 2
 
     def cover(self, slots: Slots, expires_ms: int, now_ms: int) -> list[IndexEntry]:
         """Plan the entries of a version with these slots and this expiry. Return those to add."""
         write = WriteId(self.base, now_ms, entry_expiry(expires_ms), os.urandom(8))
-        self.slots, self.expires_ms, self.planned_ms = slots, expires_ms, now_ms
+        self.slots, self.expires_ms, self.write = slots, expires_ms, write
         self.first_ms = self.first_ms or now_ms
         kept = {slot: x for slot, x in self.inherited.items() if x.lasts_for(expires_ms)}
         self.current = {slot: kept.get(slot, write) for own in slots.values() for slot in own}

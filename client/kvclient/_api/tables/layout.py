@@ -3,6 +3,7 @@
     a record         the key    TABLE:ID
     an entry         in         TABLE:_index:INDEX:VALUE   the key  ORDER 00 00 ID 00 00 WRITE
     an entry list    in         TABLE:_entries:SHARD       the key  ID
+    an intent        in         TABLE:_pending:SHARD       the key  ID 00 00 WRITE:PART
     the declarations in         TABLE:_table               the key  indexes
 
 Every name begins with `TABLE:`, so one right or one prefix of an export covers a whole table.
@@ -11,22 +12,22 @@ Every name begins with `TABLE:`, so one right or one prefix of an export covers 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from hashlib import blake2b
 from typing import NamedTuple
 from zlib import crc32
 
 from kvclient._api.tables.declarations import StoredIndex
-from kvclient._api.tables.definitions import Definition, document_of
+from kvclient._api.tables.definitions import Document
 from kvclient._api.tables.sort_keys import END, escaped, unescaped
-from kvclient._base.key_names import Entry, describe
+from kvclient._base.key_names import Entry
 from kvclient.bounds import RECORD_ID_BYTES
 from kvclient.errors import InvalidRequest
 
 _NAME = re.compile(r"[\w.-]{1,64}")
 _READABLE_VALUE = re.compile(rb"[ -~]{1,100}")
 """Any other value is hashed, which keeps the names of collections short and printable."""
-_LIST_SHARDS = 256
+_SHARDS = 256
 
 
 class Slot(NamedTuple):
@@ -55,6 +56,7 @@ class Layout:
         self.prefix = f"{table}:".encode()
         self.index_prefix = self.prefix + b"_index:"
         self.list_prefix = self.prefix + b"_entries:"
+        self.intent_prefix = self.prefix + b"_pending:"
         self.declarations = Entry(self.prefix + b"_table", b"indexes")
 
     def record(self, record_id: bytes) -> bytes:
@@ -63,7 +65,11 @@ class Layout:
 
     def entry_list(self, record_id: bytes) -> Entry:
         """Return the name of the list of a record's entries."""
-        return Entry(b"%s%02x" % (self.list_prefix, crc32(record_id) % _LIST_SHARDS), record_id)
+        return Entry(self.list_prefix + _shard(record_id), record_id)
+
+    def intents(self, record_id: bytes) -> bytes:
+        """Return the collection that holds a record's intents."""
+        return self.intent_prefix + _shard(record_id)
 
     def collection(self, index: StoredIndex, value: bytes) -> bytes:
         """Return the collection that holds the entries of a value, given as its sort key."""
@@ -78,38 +84,25 @@ class Layout:
         )
 
     def slots(
-        self,
-        indexes: Iterable[StoredIndex],
-        record_id: bytes,
-        stored: bytes | None,
-        *,
-        is_strict: bool = False,
-        own: Collection[Definition] = (),
+        self, indexes: Iterable[StoredIndex], record_id: bytes, document: Document | None
     ) -> dict[str, list[Slot]]:
-        """Return the slots of a stored record, for the id of each index in which it has any.
-
-        An index that cannot hold the record is left out, or raises InvalidRequest if `is_strict`.
-        A value of another type then raises only for the program's `own` indexes, so that a field's
-        new type does not fail the writes of the program's older version.
-        """
+        """Return the slots of a record, for the id of each index that can hold it and has any."""
         slots: dict[str, list[Slot]] = {}
-        if (document := document_of(stored)) is None:
+        if document is None:
             return slots
         for index in indexes:
-            checks_types = is_strict and index.definition in own
             try:
-                values, order = index.definition.keys(document, checks_types=checks_types)
-            except ValueError as error:
-                if is_strict:
-                    raise InvalidRequest(
-                        f"the index {index.definition.name!r} cannot hold the record "
-                        f"{describe(self.record(record_id))}: {error}"
-                    ) from None
+                values, order = index.definition.keys(document, checks_types=False)
+            except ValueError:
                 continue
             if values:
                 key = order + END + escaped(record_id) + END
                 slots[index.id] = [Slot(self.collection(index, each), key) for each in values]
         return slots
+
+
+def _shard(record_id: bytes) -> bytes:
+    return b"%02x" % (crc32(record_id) % _SHARDS)
 
 
 def id_bytes(record_id: str) -> bytes:

@@ -6,16 +6,15 @@ pydantic is an optional dependency, so only a table with a model imports this mo
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from enum import Enum
-from functools import lru_cache
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from pydantic import TypeAdapter
 from pydantic_core import to_jsonable_python
 
 from kvclient._api.tables.definitions import Field, Step
-from kvclient._api.tables.sort_keys import JSON_KINDS, Kind, kind_of
+from kvclient._api.tables.sort_keys import JSON_KINDS, Kind, kind_of_type
 
 Schema: TypeAlias = dict[str, Any]
 
@@ -32,79 +31,83 @@ _KINDS = {
 }
 _OBJECTS = "model-fields", "dataclass-args", "typed-dict"
 _UNORDERED = *_OBJECTS, "dict", "timedelta", "fraction", "complex"
-_ARRAYS = "list", "set", "frozenset", "tuple", "generator", "deque"
+ARRAYS = "list", "set", "frozenset", "tuple", "generator", "deque"
+_ANY = {"type": "any"}
 
 
-@lru_cache(maxsize=1024)  # Building a schema takes milliseconds, and tables are made per request.
-def model_field(model: Any, path: str) -> Field:
-    """Return the field that an `Index` names, or raise TypeError if it cannot be indexed."""
+class Level(NamedTuple):
+    """The record itself, or one of the fields on a path."""
+
+    step: Step
+    schemas: list[Schema]
+    """Its schema in each class that can hold it."""
+    wrappers: list[Schema]
+    """All parts of those schemas, such as validators and lists, down to the types."""
+    types: list[Schema]
+    """The types of the value, or of its items."""
+    definitions: list[Schema]
+    """The schemas to which others refer."""
+
+
+def levels_of(model: Any, path: str) -> list[Level]:
+    """Return the record and the fields on a path, or raise TypeError if the model lacks one."""
     adapter = TypeAdapter(model)
     adapter.rebuild()
     root: Any = adapter.core_schema
     shared = {each["ref"]: each for each in root.get("definitions", ())}
-    schemas, steps = [root], []
+
+    def level(step: Step, schemas: list[Schema]) -> Level:
+        parts = [part for each in schemas for part in _parts(each, shared, set())]
+        types = [each for each in parts if not _inner(each, shared) and each["type"] != "none"]
+        return Level(step, schemas, parts, types, [*shared.values()])
+
+    levels = [level(Step(()), [root])]
     for name in path.split("."):
-        members = [
-            member
-            for schema in schemas
-            for each in _alternatives(schema, shared, set())
-            if (member := _member(each, name)) is not None
-        ]
+        members = [x for each in levels[-1].types if (x := _member(each, name)) is not None]
         if not members:
             raise TypeError(f"cannot index {path!r}, because the model stores no field {name!r}")
         aliases = [alias for each in members for alias in _aliases(each) if alias != name]
-        steps.append(Step((*dict.fromkeys(aliases), name), _default(members[0]["schema"])))
-        schemas = [each["schema"] for each in members]
-    leaves = [each for schema in schemas for each in _alternatives(schema, shared, set())]
-    return Field(tuple(steps), _kind(path, leaves))
+        step = Step((*dict.fromkeys(aliases), name), _default(members[0]["schema"]))
+        levels.append(level(step, [each["schema"] for each in members]))
+    return levels
 
 
-@lru_cache(maxsize=1024)
-def has_hooks(model: Any) -> bool:
-    """Return whether a model has a validator or a `__post_init__` at any depth."""
-    adapter = TypeAdapter(model)
-    adapter.rebuild()
-    pending: list[object] = [adapter.core_schema]
-    while pending:
-        if isinstance(part := pending.pop(), dict):
-            name = part.get("type")
-            if isinstance(name, str) and (name.startswith("function-") or part.get("post_init")):
-                return True
-            pending += part.values()
-        elif isinstance(part, list | tuple):
-            pending += part
-    return False
+def field_of(path: str, levels: Sequence[Level]) -> Field:
+    """Return the field at the end of a path, or raise TypeError if it cannot be indexed."""
+    return Field(tuple(each.step for each in levels[1:]), _kind(path, levels[-1].types))
 
 
-def _alternatives(schema: Schema, shared: dict[str, Schema], seen: set[str]) -> Iterator[Schema]:
-    """Yield the types of a value or of its items, without wrappers such as validators."""
+def _parts(schema: Schema, shared: dict[str, Schema], seen: set[int]) -> Iterator[Schema]:
+    """Yield a schema and all that it wraps, but not the fields of an object."""
+    if id(schema) not in seen:
+        seen.add(id(schema))
+        yield schema
+        for each in _inner(schema, shared):
+            yield from _parts(each, shared, seen)
+
+
+def _inner(schema: Schema, shared: dict[str, Schema]) -> list[Schema]:
+    """Return the alternatives of a union, the items of an array, or what a wrapper holds."""
     name = schema["type"]
     if name == "definition-ref":
-        inner = [] if schema["schema_ref"] in seen else [shared[schema["schema_ref"]]]
-        seen.add(schema["schema_ref"])
-    elif name in _ARRAYS:
-        items = schema.get("items_schema", {"type": "any"})
-        inner = items if isinstance(items, list) else [items]
-    elif name == "union":
-        inner = [each[0] if isinstance(each, tuple) else each for each in schema["choices"]]
-    elif name == "tagged-union":
-        inner = [*schema["choices"].values()]
-    elif name == "chain":
-        inner = schema["steps"][:1]
-    elif wrapped := schema.get("schema") or schema.get("json_schema") or schema.get("lax_schema"):
-        inner = [wrapped]
-    else:
-        inner = []
-        if name != "none":
-            yield schema
-    for each in inner:
-        yield from _alternatives(each, shared, seen)
+        return [shared[schema["schema_ref"]]]
+    if name in ARRAYS:
+        items = schema.get("items_schema", _ANY)
+        return items if isinstance(items, list) else [items]
+    if name == "union":
+        return [each[0] if isinstance(each, tuple) else each for each in schema["choices"]]
+    if name == "tagged-union":
+        return [*schema["choices"].values()]
+    if name == "chain":
+        return [schema["steps"][0]]
+    wrapped = schema.get("schema") or schema.get("json_schema") or schema.get("lax_schema")
+    return [wrapped] if wrapped else []
 
 
 def _member(schema: Schema, name: str) -> Schema | None:
     """Return the description of an object's field, or None if the type has no such field."""
     if schema["type"] in ("any", "dict"):
-        return {"schema": schema.get("values_schema", {"type": "any"})}
+        return {"schema": schema.get("values_schema", _ANY)}
     fields = schema["fields"] if schema["type"] in _OBJECTS else {}
     if isinstance(fields, list):
         fields = {each["name"]: each for each in fields}
@@ -139,7 +142,7 @@ def _kind(path: str, leaves: list[Schema]) -> Kind:
         if leaf["type"] in ("enum", "literal"):
             choices = leaf.get("members") or leaf["expected"]
             values = [each.value if isinstance(each, Enum) else each for each in choices]
-            kinds |= {kind_of(each) or Kind.JSON for each in values if each is not None}
+            kinds |= {kind_of_type(type(each)) or Kind.JSON for each in values if each is not None}
         else:
             kinds.add(_KINDS.get(leaf["type"], Kind.JSON))
     if len(kinds) == 1:

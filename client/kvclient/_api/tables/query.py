@@ -8,18 +8,25 @@ order, so a stale or duplicate entry can cost time, but cannot change a result.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from typing import Generic, NamedTuple, Never
 
 from kvclient._api.tables.declarations import StoredIndex
 from kvclient._api.tables.entries import parse_entries
 from kvclient._api.tables.indexer import Indexer
+from kvclient._api.tables.nominees import Nominees
+from kvclient._api.tables.own_indexes import Factory
 from kvclient._api.tables.selection import Selection
-from kvclient._api.tables.store import left_s
+from kvclient._api.tables.sort_keys import Kind, sort_key
+from kvclient._api.tables.store import left_s, soon
 from kvclient._base.advice import LoopAdvice, QueryAdvice, hide_catch_alls, wrong_call
+from kvclient._base.key_names import describe
 from kvclient._base.sources import listed
 from kvclient._calls import page_tokens, validation
 from kvclient._calls.formats import Format, T, decode_key
+from kvclient.errors import DecodeError, IncomparableBound, KVError
 from kvclient.results import Page
 from kvproto.process.real_time import monotonic
 
@@ -27,6 +34,8 @@ _LOOP_PAGES = 32, 512
 """The sizes of the first page of a loop, and of its later ones."""
 _MOST_ENTRIES = 1_024
 """The most entries that are checked at once."""
+_MOST_CONFIRMED = 128
+"""The most records for which one page makes a linearizable read, to remove their stale entries."""
 
 
 class _Match(NamedTuple):
@@ -36,23 +45,34 @@ class _Match(NamedTuple):
     value: bytes
 
 
+class _Source(NamedTuple):
+    """A collection of entries that can nominate records for a query."""
+
+    stored: StoredIndex
+    collection: bytes
+    factory: Factory | None
+    """Set for a companion index."""
+
+
+@dataclass(slots=True)
+class _Budget:
+    """How many more records a page may confirm."""
+
+    left: int = _MOST_CONFIRMED
+
+
 class Query(LoopAdvice, QueryAdvice, Generic[T]):
     """The records that a table's `find` selects: `for id, record in query`, or `page`.
 
     Each loop and each page reads the index again. A loop returns no record twice, and keeps the ids
-    in memory for that.
+    in memory for that. If it meets records for which `page` would raise DecodeError, it returns all
+    others first, and then raises.
     """
 
-    def __init__(
-        self,
-        indexer: Indexer,
-        value_format: Format[T],
-        selection: Selection,
-        timeout: float | None,
-    ) -> None:
-        self._store, self._catalog = indexer.store, indexer.catalog
-        self._model = indexer.model
-        self._format, self._selection, self._timeout = value_format, selection, timeout
+    def __init__(self, indexer: Indexer, selection: Selection, timeout: float | None) -> None:
+        self._store, self._catalog, self._model = indexer.store, indexer.catalog, indexer.model
+        self._format: Format[T] = indexer.model.value_format
+        self._selection, self._timeout = selection, timeout
 
     @hide_catch_alls
     def page(  # noqa: D417 -- the catch-all parameter is hidden
@@ -70,57 +90,102 @@ class Query(LoopAdvice, QueryAdvice, Generic[T]):
         Raises:
             IndexIncomplete: The index has not been built.
             InvalidRequest: The size is out of range, or `after` belongs to no page of this query.
-            DecodeError: A record does not fit the table's model.
+            DecodeError: A record does not fit the table's model. The error's `page` has the other
+                records and the next token.
+            IncomparableBound: The same, for a record whose order cannot be compared with a bound.
             KVError: A read failed.
         """
         if unknown:
             raise wrong_call("page", unknown)
         scope = self._store.db.name, self._store.layout.table, *self._selection.scope
         size, place = page_tokens.page_size(size), page_tokens.position_of(after, scope)
-        matches = self._matches(size + 1, place)
+        matches = self._matches(self._selection, size + 1, place)
         token = page_tokens.token_for(matches[size - 1].place, scope) if matches[size:] else None
-        return Page([*map(self._decoded, matches[:size])], token)
+        results = [*map(self._decoded, [*matches[:size], *([] if token else self._strays())])]
+        page = Page([each for each in results if not isinstance(each, DecodeError)], token)
+        for each in results:
+            if isinstance(each, DecodeError):
+                each.page = page
+                raise each
+        return page
 
     def __iter__(self) -> Iterator[tuple[str, T]]:
         # A loop that changes the order of its records would otherwise meet them again and again.
         seen: set[bytes] = set()
-        place, size = None, _LOOP_PAGES[0]
-        while True:
-            matches = self._matches(size, place)
+        error: DecodeError | None = None
+        place, size, is_last = None, _LOOP_PAGES[0], False
+        while not is_last:
+            matches = self._matches(self._selection, size, place)
+            if is_last := len(matches) < size:
+                matches += self._strays()
+            else:
+                place, size = matches[-1].place, _LOOP_PAGES[1]
             for match in matches:
                 if match.record_id not in seen:
                     seen.add(match.record_id)
-                    yield self._decoded(match)
-            if len(matches) < size:
-                return
-            place, size = matches[-1].place, _LOOP_PAGES[1]
+                    if isinstance(result := self._decoded(match), DecodeError):
+                        error = error or result
+                    else:
+                        yield result
+        if error is not None:
+            raise error
 
-    def _decoded(self, match: _Match) -> tuple[str, T]:
+    def _decoded(self, match: _Match) -> tuple[str, T] | DecodeError:
         key = self._store.layout.record(match.record_id)
-        return decode_key(match.record_id), self._format.decode(key, match.value)
+        if why := self._selection.why_incomparable(match.value, match.place):
+            error = IncomparableBound(f"cannot compare a bound with {describe(key)}: {why}")
+            error.key = key
+            return error
+        try:
+            return decode_key(match.record_id), self._format.decode(key, match.value)
+        except DecodeError as error:
+            return error
 
-    def _matches(self, count: int, after: bytes | None) -> list[_Match]:
-        """Return at least `count` records that follow a place, or all of them, in their order."""
-        selection = self._selection
-        index = self._catalog.complete(selection.definition, self._until())
+    def _strays(self) -> list[_Match]:
+        """Return a record whose order has another type than the bounds, if there is one."""
+        for bounds in self._selection.other_types():
+            if found := self._matches(replace(self._selection, bounds=bounds), 1, None):
+                return found
+        return []
+
+    def _matches(self, selection: Selection, count: int, after: bytes | None) -> list[_Match]:
+        """Return the first `count` records that follow a place, in their order."""
         matches: dict[bytes, _Match] = {}
-        scanned_to, limit = after, min(count, _MOST_ENTRIES)
-        while True:
-            scanned_to, found = self._scan(index, scanned_to, limit)
-            # A record can have moved since its entry was listed, and counts at its new place.
-            span = selection.span(after, scanned_to)
-            matches |= {each.record_id: each for each in found if each.place in span}
-            if scanned_to is None or len(matches) >= count:
-                selection.require_comparable(each.value for each in matches.values())
-                return sorted(matches.values(), reverse=selection.is_reverse)
-            limit = min(2 * limit, _MOST_ENTRIES)
+        budget = _Budget()
+        for source in self._sources():
+            found: dict[bytes, _Match] = {}
+            scanned_to, limit = after, min(count, _MOST_ENTRIES)
+            while True:
+                scanned_to, more = self._scan(source, selection, scanned_to, limit, budget)
+                # A record can have moved since its entry was listed, and counts at its new place.
+                span = selection.span(after, scanned_to)
+                found |= {each.record_id: each for each in more if each.place in span}
+                if scanned_to is None or len(found) >= count:
+                    break
+                limit = min(2 * limit, _MOST_ENTRIES)
+            matches |= found
+        return sorted(matches.values(), reverse=selection.is_reverse)[:count]
+
+    def _sources(self) -> list[_Source]:
+        own, collection = self._selection.index, self._store.layout.collection
+        declarations, index = self._catalog.complete(own.definition, self._until())
+        sources = [_Source(index, collection(index, x), None) for x in self._selection.values]
+        for factory in own.field.factories:
+            if companion := declarations.find(own.companion(factory)):
+                name = collection(companion, sort_key(Kind.BOOLEAN, True))
+                sources.append(_Source(companion, name, factory))
+        return sources
 
     def _scan(
-        self, index: StoredIndex, after: bytes | None, limit: int
+        self,
+        source: _Source,
+        selection: Selection,
+        after: bytes | None,
+        limit: int,
+        budget: _Budget,
     ) -> tuple[bytes | None, list[_Match]]:
         """Check some entries. Return the last place, or None at the end, and their records."""
-        store, selection, until = self._store, self._selection, self._until()
-        collection = store.layout.collection(index, selection.value)
+        store, collection, until = self._store, source.collection, self._until()
         start, end = selection.span(after, None)
         if start >= end:
             return None, []
@@ -129,19 +194,44 @@ class Query(LoopAdvice, QueryAdvice, Generic[T]):
         )
         keys = listed(listing)
         entries = parse_entries((collection, key) for key in keys)
-        records, stale = store.check(entries, [index], until)
-        store.try_to_run(store.deletes(stale), until)
+        nominees = Nominees(store, entries, [source.stored])
+        nominees.read(until)
+        self._clean_up(nominees, budget)
         found = [
             _Match(slot.key, record_id, record.value)
-            for record_id, record in records.items()
+            for record_id, record in nominees.records.items()
             for slot in record.slots
             if slot.collection == collection and record.value is not None
         ]
-        if self._model.has_hooks:
-            found = [each for each in found if selection.matches(self._model.as_read(each.value))]
-        if len(keys) < limit:
+        found, may_have_more = self._as_the_model_reads(found, selection, source.factory)
+        if len(keys) < limit or not may_have_more:
             return None, found
         return entries[-1].slot.key if entries else keys[-1], found
+
+    def _clean_up(self, nominees: Nominees, budget: _Budget) -> None:
+        """Confirm some doubtful records. For the others, a query agrees with a plain get."""
+        if doubtful := nominees.doubtful()[: budget.left]:
+            left, budget.left = budget.left - len(doubtful), 0
+            with suppress(KVError):
+                stale, errors = nominees.confirm(doubtful, soon(self._until()))
+                self._store.try_to_run(self._store.deletes(stale), self._until())
+                budget.left = 0 if errors else left
+
+    def _as_the_model_reads(
+        self, found: Sequence[_Match], selection: Selection, factory: Factory | None
+    ) -> tuple[list[_Match], bool]:
+        """Return the records that match for the model too, and whether the source can have more."""
+        if factory is None and not selection.index.has_hooks:
+            return [*found], True
+        matches, may_have_more = [], True
+        for each in found:
+            if (read := self._model.as_read(each.value)) is None:
+                matches += [each] * (factory is None)  # The caller gets its DecodeError.
+            elif selection.matches(read):
+                matches.append(each)
+            elif factory and factory.is_uniform and not selection.has_value(read):
+                may_have_more = False  # Every record of this source gets the same default.
+        return matches, may_have_more
 
     def _until(self) -> float | None:
         if self._timeout is None:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import json
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple
 
-from kvclient._api.tables.definitions import Definition, Field, document_of
-from kvclient._api.tables.sort_keys import has_zone, sort_key
+from kvclient._api.tables.definitions import Definition, Field, Step, document_of
+from kvclient._api.tables.own_indexes import OwnIndex
+from kvclient._api.tables.sort_keys import NO_VALUE, Kind, has_zone, sort_key
 from kvclient._calls import conditions
 from kvclient.bounds import INDEX_ORDER_BYTES
 from kvclient.errors import InvalidRequest
@@ -31,8 +33,9 @@ class Span(NamedTuple):
 class Selection:
     """The entries of one value of an index, between two bounds of its order."""
 
-    definition: Definition
-    value: bytes
+    index: OwnIndex
+    values: tuple[bytes, ...]
+    """The value as the model stores it, and then as another writer would, if that differs."""
     bounds: Span
     is_reverse: bool
     zones: frozenset[bool]
@@ -40,28 +43,34 @@ class Selection:
 
     @classmethod
     def of(
-        cls, definition: Definition, value: object, start: object, end: object, *, reverse: bool
+        cls, index: OwnIndex, value: object, start: object, end: object, *, reverse: bool
     ) -> Selection:
         """Return the selection of a `find`, or raise TypeError or InvalidRequest."""
         if value is None:
             raise TypeError(
-                f"{definition.name}=None matches nothing, because a record without a value is not "
+                f"{index.name}=None matches nothing, because a record without a value is not "
                 "indexed: store a value that stands for none, such as an empty text"
             )
-        zones = {zone for each in (start, end) if (zone := has_zone(each)) is not None}
+        field, order = index.field, index.order
+        forms = [_as_stored(field.stored, x, value) for x in (field.validated, field.serialized)]
+        forms = [each for each in forms if each is not None] or [value]
+        if order is not None:
+            # A bound is not validated, because it need not be a value that a record could have.
+            low, high = (_as_stored(order.stored, order.serialized, each) for each in (start, end))
+            start, end = start if low is None else low, end if high is None else high
         return cls(
-            definition,
-            _key(definition.name, definition.field, value),
-            _bounds(definition, start, end),
+            index,
+            tuple(dict.fromkeys(_key(index.name, field.stored, each) for each in forms)),
+            _bounds(index.definition, start, end),
             conditions.flag("reverse", reverse),
-            frozenset(zones),
+            frozenset(zone for each in (start, end) if (zone := has_zone(each)) is not None),
         )
 
     @property
     def scope(self) -> tuple[object, ...]:
         """What a page token is valid for. Bounds can change, for example with the time."""
-        name, _, order = self.definition
-        return name, order and order.path, self.value, self.is_reverse
+        name, _, order = self.index.definition
+        return name, order and order.path, self.values[0], self.is_reverse
 
     def span(self, after: bytes | None, through: bytes | None) -> Span:
         """Return the selected keys that follow one slot, up to and including another."""
@@ -73,21 +82,55 @@ class Selection:
             min(end, through + _LAST) if through else end,
         )
 
+    def has_value(self, record: bytes) -> bool:
+        """Return whether a record has the value."""
+        field = self.index.field.stored
+        return self.values[0] in field.keys(document_of(record) or {}, checks_types=False)
+
     def matches(self, record: bytes) -> bool:
         """Return whether a record has the value, and an order within the bounds."""
-        values, order = self.definition.keys(document_of(record) or {}, checks_types=False)
-        return self.value in values and order in self.bounds
+        document = document_of(record) or {}
+        orders = self._order and self._order.keys(document, checks_types=False)
+        return self.has_value(record) and (orders or [NO_VALUE])[0] in self.bounds
 
-    def require_comparable(self, records: Iterable[bytes]) -> None:
-        """Raise TypeError if only one of a bound and a record's order has a time zone."""
-        order = self.definition.order
-        for record in records if self.zones and order else ():
-            assert order is not None
-            if {*map(has_zone, order.values(document_of(record) or {}))} != self.zones:
-                raise TypeError(
-                    f"cannot compare a bound with the field {order.path!r}, because only one of "
-                    "them has a time zone: give both a zone, as datetime.now(UTC) does, or neither"
-                )
+    @property
+    def _order(self) -> Field | None:
+        return self.index.definition.order
+
+    def other_types(self) -> list[Span]:
+        """Return the ranges of the orders of other types than the bounds, if any can exist."""
+        letter = self.bounds.start[:1]
+        if not (letter and self._order and self._order.kind is Kind.JSON):
+            return []
+        return [Span(NO_VALUE + _LAST, letter), Span(letter + _LAST, _LAST)]
+
+    def why_incomparable(self, record: bytes, place: bytes) -> str:
+        """Return why the bounds cannot be compared with the order of a record in a slot, or ""."""
+        if (order := self._order) is None:
+            return ""
+        if not place.startswith(self.bounds.start[:1]):
+            return (
+                f"its field {order.path!r} has another type: pass a bound of the field's type, or "
+                "correct the record"
+            )
+        if self.zones and {*map(has_zone, order.values(document_of(record) or {}))} != self.zones:
+            return (
+                f"only one of the bound and the field {order.path!r} has a time zone: give both a "
+                "zone, as datetime.now(UTC) does, or neither"
+            )
+        return ""
+
+
+def _as_stored(field: Field, convert: Callable[[object], object] | None, value: object) -> object:
+    """Return what a field holds once the model has converted a value, or None if it cannot say."""
+    if convert is None or value is None:
+        return None
+    try:
+        stored = json.dumps({"value": convert(value)}).encode()
+    except Exception:  # noqa: BLE001 -- it may need the other fields, or may refuse the value
+        return None
+    found = Field((Step(("value",)),), field.kind).values(document_of(stored) or {})
+    return found[0] if len(found) == 1 else None
 
 
 def _key(argument: str, field: Field, value: object) -> bytes:

@@ -105,21 +105,21 @@ _KEYS: dict[type, tuple[Kind, Callable[[Any], bytes]]] = {
 JSON_KINDS = {Kind.TEXT, Kind.BOOLEAN, Kind.NUMBER}
 
 
-def _encoder(value: object) -> tuple[Kind, Callable[[Any], bytes]] | None:
-    for each in type(value).__mro__:
+def _encoder(value_type: type) -> tuple[Kind, Callable[[Any], bytes]] | None:
+    for each in value_type.__mro__:
         if each in _KEYS:
             return _KEYS[each]
     return None
 
 
-def kind_of(value: object) -> Kind | None:
-    """Return the kind of a Python value, or None if it cannot be indexed."""
-    return found[0] if (found := _encoder(value)) else None
+def kind_of_type(value_type: type) -> Kind | None:
+    """Return the kind of a Python type, or None if it cannot be indexed."""
+    return found[0] if (found := _encoder(value_type)) else None
 
 
 def sort_key(kind: Kind, value: object) -> bytes:
     """Return the key of a Python value. Raise TypeError for another kind, or ValueError for NaN."""
-    found = _encoder(value)
+    found = _encoder(type(value))
     if found and (found[0] is kind or (kind is Kind.JSON and found[0] in JSON_KINDS)):
         return found[1](value)
     raise TypeError(f"expected {kind}, got {type(value).__name__}")

@@ -11,22 +11,26 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 from kvclient._api.modification import Found, Modification, Write
+from kvclient._api.tables.attempts import Attempt
 from kvclient._api.tables.entries import RecordState
-from kvclient._api.tables.indexer import Attempt, Indexer
+from kvclient._api.tables.indexer import Indexer
 from kvclient._api.tables.store import checked, left_s
 from kvclient._base.ttl import TTL
 from kvclient._calls import conditions, validation
 from kvclient._calls.formats import BYTES, Format, T
 from kvclient._calls.update_loop import DELETE
 from kvclient._routing.conditional import ConditionalOperation
-from kvclient.errors import ConditionFailed, KVError, Uncertain, unrepeatable
+from kvclient.errors import ConditionFailed, KVError, Unavailable, Uncertain, unrepeatable
 from kvproto.formats.conditional import Action
 from kvproto.process.real_time import monotonic
 
 BATCH_RECORDS = 256
+
+Repair: TypeAlias = Callable[[bytes], bytes]
+"""Returns the value that a build stores in place of a record."""
 
 
 class Replacement(NamedTuple):
@@ -44,10 +48,11 @@ class RecordModification(Modification[T]):
 
     indexer: Indexer
     record_id: bytes
-    is_rewrite: bool = False
+    is_repair: bool = False
     """Whether the write repairs the record's entries, and must therefore rely on none of them."""
     state: RecordState = field(init=False)
     attempt: Attempt = field(init=False)
+    has_committed: bool = False
 
     @classmethod
     def of(
@@ -77,7 +82,11 @@ class RecordModification(Modification[T]):
     def _run(self, timeout: float | None) -> bytes | None:
         if self.pending is None:  # The table's first use is not counted towards the timeout.
             self.indexer.catalog.declare_once(validation.timeout_seconds(timeout, 0) or None)
-        return super()._run(timeout)
+        until = None if timeout is None else monotonic() + validation.timeout_seconds(timeout, 0)
+        stored = super()._run(timeout)
+        if stored is None and not self.has_committed:
+            _erase(self.indexer, [self.record_id], until)
+        return stored
 
     def write(self, timeout: float | None) -> None:
         """Do as `modify`, for a call that has no result."""
@@ -104,7 +113,7 @@ class RecordModification(Modification[T]):
 
     def _found(self, results: Sequence[RecordState | KVError]) -> Found:
         state = checked(results[0])
-        self.state = replace(state, entry_list=None) if self.is_rewrite else state
+        self.state = replace(state, entry_list=None) if self.is_repair else state
         return Found(state.value, state.version, state.is_confirmed)
 
     def _carried(self, failure: ConditionFailed) -> Found | None:
@@ -112,10 +121,12 @@ class RecordModification(Modification[T]):
 
     def _store(self, value: bytes | None, old: Found, until: float) -> ConditionFailed | int:
         validation.value_bytes(value or b"")
-        self.attempt = attempt = Attempt(self.record_id, self.state, value, self.ttl, self.keep_ttl)
+        self.attempt = attempt = Attempt(
+            self.record_id, self.state, value, self.ttl, self.keep_ttl, self.is_repair
+        )
         self.indexer.stage([attempt], until)
         if attempt.error is not None:
-            self.indexer.withdraw([attempt], until)
+            self.indexer.cleanup.withdraw([attempt], until)
             checked(attempt.error)
         send = self.keys._write_conditionally  # noqa: SLF001 -- as put_if does
         write = partial(send, _operation(self.indexer, attempt), conditions.version_of)
@@ -127,22 +138,38 @@ class RecordModification(Modification[T]):
             result = super()._complete(value, write, until)
         except KVError as error:
             if error.outcome == "not applied":
-                indexer.withdraw([attempt], until)
+                indexer.cleanup.withdraw([attempt], until)
             raise
         if isinstance(result, ConditionFailed):
-            indexer.withdraw([attempt], until)
+            indexer.cleanup.withdraw([attempt], until)
             return result
-        attempt.version = result
+        attempt.version, self.has_committed = result, True
         try:
             indexer.confirm([attempt], until)
             checked(attempt.error)
+            indexer.cleanup.tidy([attempt], until)
         except KVError as error:
-            text = f"the record was written, but an index may lack it until resolve(): {error}"
+            state = (
+                "deleted, but an index may show"
+                if value is None
+                else "written, but an index may lack"
+            )
+            text = f"the record was {state} it until resolve(): {error}"
             uncertain = unrepeatable(Uncertain(text, replies=error.replies))
             self.pending, uncertain.resolver = (value, _committed(result)), self.modify
             raise uncertain from error
-        indexer.tidy([attempt], until)
         return result
+
+
+def _erase(indexer: Indexer, ids: Sequence[bytes], until: float | None) -> None:
+    """Complete the earlier deletes of absent records, or raise an error that allows a retry."""
+    try:
+        indexer.cleanup.erase(ids, until)
+    except KVError as error:
+        if error.outcome == "not applied":
+            raise
+        text = f"the record is absent, but an index may still show it: {error}"
+        raise Unavailable(text, replies=error.replies) from error
 
 
 def _committed(version: int) -> Callable[[float], int]:
@@ -166,20 +193,20 @@ def _operation(indexer: Indexer, attempt: Attempt) -> ConditionalOperation:
 
 
 def single_write(
-    indexer: Indexer, write: Replacement, *, is_rewrite: bool = False
+    indexer: Indexer, write: Replacement, repair: Repair | None = None
 ) -> RecordModification[bytes]:
-    """Return the write of one record. A rewrite stores whatever value the record has by then."""
+    """Return the write of one record. A repair starts from the record's latest value."""
     new = DELETE if write.value is None else write.value
     single = RecordModification.of(
         indexer,
         BYTES,
         write.record_id,
-        lambda old: (old and indexer.model.as_read(old)) if is_rewrite else new,
+        lambda old: (old and repair(old)) if repair else new,
         ttl=write.ttl,
         keep_ttl=write.keep_ttl,
         always_writes=True,
     )
-    single.is_rewrite = is_rewrite
+    single.is_repair = repair is not None
     return single
 
 
@@ -200,6 +227,11 @@ def write_batch(
         for write, state in zip(writes, states, strict=True)
         if isinstance(state, RecordState) and (write.value is not None or state.version)
     ]
+    absent = sorted({*ids} - errors.keys() - {each.record_id for each in attempts})
+    try:
+        _erase(indexer, absent, until)
+    except KVError as error:
+        errors |= dict.fromkeys(absent, error)
     return errors | attempt_batch(indexer, attempts, until)
 
 
@@ -207,8 +239,7 @@ def attempt_batch(
     indexer: Indexer,
     attempts: Sequence[Attempt],
     until: float | None,
-    *,
-    is_rewrite: bool = False,
+    repair: Repair | None = None,
 ) -> dict[bytes, KVError]:
     """Complete the writes that begin with these attempts, and return the errors by id."""
     try:
@@ -231,22 +262,20 @@ def attempt_batch(
     errors = {each.record_id: each.error for each in attempts if each.error is not None}
     lost = [each for each, write in pending.items() if write is None]
     refused = [x for x in attempts if x.error is not None and x.error.outcome == "not applied"]
-    indexer.withdraw([*lost, *refused], until)
+    indexer.cleanup.withdraw([*lost, *refused], until)
     committed = [each for each in attempts if each.version]
-    unconfirmed = _conclude(indexer, committed, until, may_scan=not is_rewrite)
+    unconfirmed = _conclude(indexer, committed, until)
     pending |= {each: _committed(each.version) for each in unconfirmed}
-    return errors | _continue_singly(indexer, pending, until, is_rewrite=is_rewrite)
+    return errors | _continue_singly(indexer, pending, until, repair)
 
 
-def _conclude(
-    indexer: Indexer, committed: list[Attempt], until: float | None, *, may_scan: bool
-) -> list[Attempt]:
-    """Confirm and tidy committed attempts. Return those that could not be confirmed."""
+def _conclude(indexer: Indexer, committed: list[Attempt], until: float | None) -> list[Attempt]:
+    """Confirm and tidy committed attempts. Return those that must be continued singly."""
     try:
         indexer.confirm(committed, until)
+        indexer.cleanup.tidy([each for each in committed if each.error is None], until)
     except KVError:
         return committed
-    indexer.tidy([x for x in committed if x.error is None], until, may_scan=may_scan)
     return [each for each in committed if each.error is not None]
 
 
@@ -254,15 +283,14 @@ def _continue_singly(
     indexer: Indexer,
     pending: dict[Attempt, Write | None],
     until: float | None,
-    *,
-    is_rewrite: bool,
+    repair: Repair | None,
 ) -> dict[bytes, KVError]:
     """Resolve or repeat writes one by one. They share one timeout, which each success renews."""
     errors: dict[bytes, KVError] = {}
     succeeded_at = monotonic()
     for attempt, write in pending.items():
         replacement = Replacement(attempt.record_id, attempt.value, attempt.ttl, attempt.keep_ttl)
-        single = single_write(indexer, replacement, is_rewrite=is_rewrite)
+        single = single_write(indexer, replacement, repair)
         single.attempt, single.pending = attempt, (attempt.value, write) if write else None
         timeout = left_s(until or succeeded_at + indexer.store.connection.timeout_s)
         try:

@@ -20,7 +20,7 @@ STORED = (
 def test_the_stored_format_and_the_names_are_fixed():
     assert (DECLARED.encoded(), Declarations.decoded(STORED)) == (STORED, DECLARED)
     layout, prefix = Layout("posts"), b"posts:_index:tag-c4f01972fff0:"
-    slots = layout.slots(DECLARED.indexes, b"1", b'{"tags": ["\\u00e9", "a"], "rank": 2}')
+    slots = layout.slots(DECLARED.indexes, b"1", {"tags": ["é", "a"], "rank": 2})
     assert slots == {
         "tag-c4f01972fff0": [
             Slot(prefix + b"sa", b"n3500002\0\x001\0\0"),

@@ -11,8 +11,12 @@ import pydantic
 import pytest
 
 from kvclient._api.tables.definitions import Step
-from kvclient._api.tables.model_fields import model_field
+from kvclient._api.tables.model_hooks import own_field
 from kvclient._api.tables.sort_keys import Kind
+
+
+def model_field(model, path):
+    return own_field(model, path).stored
 
 
 class Level(IntEnum):
