@@ -200,6 +200,66 @@ def test_a_build_names_the_records_that_it_cannot_index_and_stays_incomplete(db)
     assert ids(posts.find(tag="a")) == ["1", "bad", "large"]
 
 
+TOO_LONG = {"tags": "a", "title": "too long for an order" * 100}
+BY_TITLE = {"title": Index("tags", order="title")}
+
+
+def test_a_failed_build_fails_neither_the_writes_nor_the_builds_of_other_programs(db, old):
+    posts, bad = posts_of(old), db.table("posts", indexes=BY_TITLE)
+    posts.put("1", TOO_LONG)
+    with pytest.raises(PartialFailure):
+        bad.build_indexes()
+    posts.put("2", TOO_LONG)
+    posts.put_many({"3": TOO_LONG})
+    with pytest.raises(InvalidRequest):
+        bad.put("4", TOO_LONG)
+    corrected = db.table("posts", indexes={"title": Index("tags")})
+    corrected.build_indexes()
+    assert ids(corrected.find(title="a")) == ids(posts.find(tag="a")) == ["1", "2", "3"]
+    with pytest.raises(IndexIncomplete):
+        bad.find(title="a").page(1)
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_a_build_does_not_complete_after_a_write_that_its_index_cannot_hold(db, old, is_resumed):
+    def write_behind_the_scan(progress):
+        if not cursors:
+            cursors.append(progress.cursor)
+            posts_of(old).put("2", TOO_LONG)
+            assert not is_resumed
+
+    new, cursors = db.table("posts", indexes=BY_TITLE), []
+    posts_of(old).put("1", post("a"))
+    if is_resumed:
+        with pytest.raises(AssertionError):
+            new.build_indexes(watch=write_behind_the_scan)
+    with pytest.raises(PartialFailure) as failure:
+        new.build_indexes(watch=write_behind_the_scan, cursor=cursors[0] if cursors else None)
+    assert {*failure.value.errors} == {"2"}
+    with pytest.raises(IndexIncomplete):
+        new.find(title="a").page(1)
+
+    posts_of(old).delete("2")
+    new.build_indexes()
+    with pytest.raises(InvalidRequest):
+        posts_of(old).put("2", TOO_LONG)
+
+
+def test_an_unfit_write_that_a_whole_build_overtakes_makes_the_index_incomplete(
+    db, old, monkeypatch
+):
+    def stage_and_pause(self, attempts, until):
+        monkeypatch.setattr(indexer.Indexer, "stage", stage)
+        stage(self, attempts, until)
+        new.build_indexes()
+
+    new, stage = db.table("posts", indexes=BY_TITLE), indexer.Indexer.stage
+    monkeypatch.setattr(indexer.Indexer, "stage", stage_and_pause)
+    posts_of(old).put("1", TOO_LONG)
+    with pytest.raises(IndexIncomplete):
+        old.table("posts", indexes=BY_TITLE).find(title="a").page(1)
+
+
 def test_a_build_repairs_lost_entries_and_removes_all_that_is_stale(db):
     posts = posts_of(db)
     posts.put("lost", post("a"))

@@ -16,7 +16,7 @@ from unittest import mock
 
 import pytest
 
-from kvclient import KVError, PartialFailure, Uncertain
+from kvclient import DELETE, KVError, PartialFailure, Uncertain
 from kvclient._api.tables import indexer, nominees, query
 from kvclient._api.tables.entries import EntryPlan, WriteId, parse_entries, removable
 from kvclient.testing import Cluster
@@ -28,6 +28,7 @@ from tests.support.clients.tables import (
     leaving_stale_entries,
     post,
     posts_of,
+    traces,
 )
 from tests.support.tiers import long_except
 
@@ -151,6 +152,75 @@ def test_entries_outlive_a_record_whose_ttl_a_failed_write_may_have_changed(app)
         expiries = [row.expires_ms for _, row in app.db.collection_rows("posts:_index:")]
         assert all(expiries)
         assert max(expiries) > app.db.get_latest("posts:1").expires_ms
+
+
+# ---- deletes ----
+
+DELETES = {
+    "delete": lambda posts: posts.delete("1"),
+    "modify": lambda posts: posts.modify("1", lambda _: DELETE),
+    "delete_many": lambda posts: posts.delete_many(["1", "2"]),
+}
+
+
+@pytest.mark.parametrize("name", long_except(DELETES, "delete"))
+@pytest.mark.parametrize("resolves", long_except([False, True], False))
+def test_a_delete_that_succeeds_or_is_repeated_or_resolved_leaves_nothing(app, name, resolves):
+    for fault in app.kit.each_fault(crashes=True):
+        app.posts.put("1", post("a"))
+        has_returned, error = False, None
+        with fault:
+            try:
+                DELETES[name](app.posts)
+                has_returned = True
+            except KVError as caught:
+                error = getattr(caught, "errors", {}).get("1", caught)
+        if resolves and isinstance(error, Uncertain):
+            error.resolve()
+        elif not has_returned:
+            DELETES[name](app.other)
+        assert traces(app.db) == []
+
+
+EARLIER = {
+    "change": (post("a"), [post("b")]),
+    "change, change": (post("a"), [post("b"), post("c")]),
+    "create": (None, [post("a")]),
+    "create, change": (None, [post("a"), post("b")]),
+}
+
+
+@pytest.mark.parametrize("name", long_except(EARLIER, "create, change"))
+def test_a_delete_removes_what_an_earlier_fault_has_left(app, name):
+    before, (faulty, *later) = EARLIER[name]
+    for fault in app.kit.each_fault(crashes=True):
+        if before:
+            app.posts.put("1", before)
+        has_ended = False
+        with fault:
+            try:
+                app.posts.put("1", faulty)
+                has_ended = True
+            except KVError as error:
+                has_ended = not isinstance(error, Uncertain)
+        if not has_ended and app.db.get_latest("posts:1") is None:
+            app.kit.advance(61)  # Until then, the creation could still succeed.
+        for record in later:
+            app.other.put("1", record)
+        app.other.delete("1")
+        assert traces(app.db) == []
+
+
+def test_a_repeated_delete_leaves_the_entries_of_a_running_creation_alone(app, monkeypatch):
+    def stage_and_pause(*arguments):
+        stage(*arguments)
+        assert not app.other.delete("1")
+
+    app.kit.empty()
+    stage = indexer.Indexer.stage
+    monkeypatch.setattr(indexer.Indexer, "stage", stage_and_pause)
+    app.posts.put("1", post("a"))
+    assert assert_indexed(app.db, "1", "a") == {"1": post("a")}
 
 
 # ---- races ----

@@ -19,8 +19,11 @@ from kvclient import (
     PartialFailure,
     PermissionDenied,
     Right,
+    Unavailable,
 )
+from kvclient._api.tables import query
 from kvclient._api.tables.entries import MARGIN_MS
+from kvclient._api.tables.store import TableStore
 from kvclient.bounds import INDEX_ORDER_BYTES, INDEX_VALUES, MIB, RECORD_ID_BYTES
 from kvclient.testing import Cluster
 from tests.support.clients.callers import PASSWORD, client_of
@@ -152,7 +155,42 @@ def test_a_loop_passes_many_stale_entries_and_meets_no_record_twice_while_it_mov
     assert len(entries(db)) == 40
 
 
+@pytest.fixture
+def confirmed(monkeypatch):
+    """Provide the ids of the records that blocking clients read linearizably."""
+
+    def noted(self, record_ids, until):
+        found.extend(record_ids)
+        return latest(self, record_ids, until)
+
+    found, latest = [], TableStore.latest
+    monkeypatch.setattr(TableStore, "latest", noted)
+    return found
+
+
+@pytest.mark.slow
+def test_a_query_cleans_up_a_bounded_number_of_entries_and_survives_a_failed_cleanup(
+    db, confirmed, monkeypatch
+):
+    posts, names = posts_of(db), [*"abcdefghijk"]
+    posts.put_many(dict.fromkeys(names, post("a")))
+    db.delete_many(f"posts:{each}" for each in names[:-1])
+    monkeypatch.setattr(query, "_MOST_CONFIRMED", 4)
+    assert ids(posts.find(tag="a").page(1).items) == ["k"]
+    assert (len(confirmed), len(entries(db))) == (4, 7)
+    monkeypatch.setattr(TableStore, "latest", lambda _, own, __: [Unavailable("down")] * len(own))
+    assert ids(posts.find(tag="a")) == ["k"]
+
+
 # ---- TTLs ----
+
+
+@pytest.mark.slow
+def test_the_entries_of_expired_records_cost_no_linearizable_read(kit, db, confirmed):
+    posts = posts_of(db)
+    posts.put_many([*((str(each), post("a"), 10) for each in range(20)), ("z", post("a"))])
+    kit.advance(11)
+    assert (ids(posts.find(tag="a")), confirmed) == (["z"], [])
 
 
 @pytest.mark.slow

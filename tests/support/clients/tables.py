@@ -35,6 +35,11 @@ def entries(db) -> list[tuple[bytes, bytes]]:
     return [(name, row.key) for name, row in db.collection_rows("posts:_index:")]
 
 
+def traces(db) -> list[bytes]:
+    """Return the collections that hold entries, entry lists or intents of the posts."""
+    return [name for name in db.collections("posts:") if name != b"posts:_table"]
+
+
 def checked_page(posts, tag: str) -> list[str]:
     """Return the ids with a tag, after checking that each record matches and comes once."""
     items = posts.find(tag=tag).page(100).items

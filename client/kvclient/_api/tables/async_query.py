@@ -56,7 +56,7 @@ class _Source(NamedTuple):
 class _Budget:
     """How many more records a page may confirm."""
 
-    left: int = _MOST_CONFIRMED
+    left: int
 
 
 class AsyncQuery(AsyncLoopAdvice, QueryAdvice, Generic[T]):
@@ -149,7 +149,7 @@ class AsyncQuery(AsyncLoopAdvice, QueryAdvice, Generic[T]):
     async def _matches(self, selection: Selection, count: int, after: bytes | None) -> list[_Match]:
         """Return the first `count` records that follow a place, in their order."""
         matches: dict[bytes, _Match] = {}
-        budget = _Budget()
+        budget = _Budget(_MOST_CONFIRMED)
         for source in await self._sources():
             found: dict[bytes, _Match] = {}
             scanned_to, limit = after, min(count, _MOST_ENTRIES)

@@ -58,7 +58,7 @@ class _Source(NamedTuple):
 class _Budget:
     """How many more records a page may confirm."""
 
-    left: int = _MOST_CONFIRMED
+    left: int
 
 
 class Query(LoopAdvice, QueryAdvice, Generic[T]):
@@ -151,7 +151,7 @@ class Query(LoopAdvice, QueryAdvice, Generic[T]):
     def _matches(self, selection: Selection, count: int, after: bytes | None) -> list[_Match]:
         """Return the first `count` records that follow a place, in their order."""
         matches: dict[bytes, _Match] = {}
-        budget = _Budget()
+        budget = _Budget(_MOST_CONFIRMED)
         for source in self._sources():
             found: dict[bytes, _Match] = {}
             scanned_to, limit = after, min(count, _MOST_ENTRIES)

@@ -43,6 +43,17 @@ def test_a_changed_index_and_one_that_was_dropped_get_new_ids():
     assert len({*both.ids, *again.ids}) == 3
 
 
+def test_only_a_build_that_no_writer_has_stopped_completes_an_index():
+    new = Declarations().adding([TAG], is_complete=False, needing_model=[TAG])
+    begun, builds = new.building(new.ids, "first"), dict.fromkeys(new.ids, "first")
+    assert Declarations.decoded(begun.encoded()) == begun == begun.building(new.ids, "second")
+    assert begun.ids == DECLARED.ids
+    assert begun.completing(builds).indexes[0].is_complete
+    stopped = begun.stopping_builds(new.ids)
+    for each in stopped, stopped.building(new.ids, "second"):
+        assert not each.completing(builds).indexes[0].is_complete
+
+
 def test_the_number_of_indexes_is_limited():
     others = [TAG._replace(name=f"i{number}") for number in range(TABLE_INDEXES)]
     assert len(DECLARED.adding(others[1:], is_complete=False).ids) == TABLE_INDEXES

@@ -1,17 +1,28 @@
 """A table refuses invalid arguments before it sends a request."""
 
 import math
+from dataclasses import dataclass
 
 import pytest
 
 from kvclient import Index, InvalidRequest
 from kvclient.bounds import INDEX_ORDER_BYTES, RECORD_ID_BYTES
 
+
+@dataclass
+class Ranked:
+    rank: int
+
+
 MISTAKES = {
     TypeError: [
         lambda db, _: db.table(b"posts"),
         lambda db, _: db.table("posts", indexes={"tag": "tags"}),
         lambda db, _: db.table("posts", indexes={"tag": Index(("a", "b"))}),
+        lambda _, __: Index("a", type=list),
+        lambda _, __: Index("a", type="int"),
+        lambda _, __: Index("a", order_type=int),
+        lambda db, _: db.table("posts", Ranked, indexes={"rank": Index("rank", type=str)}),
         lambda _, posts: posts.put(1, {}),
         lambda _, posts: posts.put_many([("1", {}), ("2",)]),
         lambda _, posts: posts.get_many("12"),
