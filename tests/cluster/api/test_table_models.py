@@ -3,6 +3,7 @@
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from ipaddress import IPv4Address
+from itertools import count
 from typing import Annotated
 from uuid import UUID, uuid4
 
@@ -164,6 +165,22 @@ def test_a_record_of_an_older_program_is_found_under_the_default_of_a_factory(db
     assert ids(new.find(groups="all")) == [*"012456"]
     assert new.drop_unused_indexes() == []
     assert len(db.table("t", indexes={}).drop_unused_indexes()) == 4
+
+
+def test_a_factory_orders_a_record_of_an_older_program_unless_its_result_varies(db):
+    class Ordered(Before):
+        size: int = Field(default_factory=lambda: 5)
+        number: int = Field(default_factory=count().__next__)
+
+    indexes = {name: Index("rank", order=name) for name in ("size", "number")}
+    new = db.table("t", Ordered, indexes=indexes)
+    new.put_many({str(size): Ordered(rank=1, size=size) for size in (4, 5, 6)})
+    db.table("t", Before).put_many(dict.fromkeys("ab", Before(rank=1)))
+    first = new.find(size=1).page(3)
+    assert ids(first.items + new.find(size=1).page(3, after=first.next).items) == [*"45ab6"]
+    assert ids(new.find(size=1, start=5, end=6, reverse=True)) == [*"ba5"]
+    assert ids(new.find(size=1, start=6)) == ["6"]
+    assert ids(new.find(number=1)) == [*"ab456"]
 
 
 def test_a_query_for_another_value_reads_few_of_the_records_that_get_a_default(db, monkeypatch):

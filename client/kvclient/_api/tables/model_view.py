@@ -52,7 +52,7 @@ class ModelView:
     def filled(self, stored: bytes, *, replaces: bool) -> Filled:
         """Add the indexed fields that only the model has. `replaces` also changes stored ones."""
         fields = [
-            (index.definition, field.stored)
+            (index.definition, field)
             for index in self.indexes
             for field in index.fields
             if field.has_hooks or field.factories
@@ -60,18 +60,18 @@ class ModelView:
         read = self.as_read(stored) if fields else None
         if read is None or read == stored or document_of(stored) is None:
             return Filled(stored, {})
-        if differing := [field for _, field in fields if _differs(field, stored, read)]:
+        differing = [field for _, field in fields if _differs(field.stored, stored, read)]
+        if copied := [field for _, field in fields if field in differing or field.factories]:
             target, source = (
                 _EXACT.decode(x.removeprefix(BOM_UTF8).decode()) for x in (stored, read)
             )
             before = encode(target)
-            for field in differing:
-                _copy(source, target, field.steps, replaces=replaces)
+            for field in copied:
+                _copy(source, target, field.stored.steps, replaces=replaces and field in differing)
             if (after := encode(target)) != before:
                 stored = after.encode(errors="backslashreplace")
-        return Filled(
-            stored, {x: field.path for x, field in fields if _differs(field, stored, read)}
-        )
+        left = {x: field.stored.path for x, field in fields if _differs(field.stored, stored, read)}
+        return Filled(stored, left)
 
 
 def _differs(field: Field, one: bytes, other: bytes) -> bool:

@@ -17,7 +17,7 @@ from decimal import Decimal
 from typing import NamedTuple
 
 from kvclient._api.tables.definitions import Definition, Document, Field, Index, Step
-from kvclient._api.tables.sort_keys import Kind, kind_of_type
+from kvclient._api.tables.sort_keys import JSON_KINDS, Kind, kind_of_type
 from kvclient.errors import InvalidRequest
 
 QUERY_OPTIONS = "start", "end", "reverse", "timeout"
@@ -111,6 +111,12 @@ class OwnIndex:
     def has_hooks(self) -> bool:
         """Whether the model's code can make one of the fields differ from its stored JSON."""
         return any(each.has_hooks for each in self.fields)
+
+    @property
+    def has_default_order(self) -> bool:
+        """Whether a factory may give the order a lasting value, unlike a clock or a new UUID."""
+        order = self.order
+        return bool(order and order.factories and order.stored.kind in {Kind.JSON, *JSON_KINDS})
 
     def companion(self, factory: Factory) -> Definition:
         """Return the index that holds, under True, the records that get a factory's value."""

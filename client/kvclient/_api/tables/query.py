@@ -18,8 +18,8 @@ from kvclient._api.tables.entries import parse_entries
 from kvclient._api.tables.indexer import Indexer
 from kvclient._api.tables.nominees import Nominees
 from kvclient._api.tables.own_indexes import Factory
-from kvclient._api.tables.selection import Selection
-from kvclient._api.tables.sort_keys import Kind, sort_key
+from kvclient._api.tables.selection import UNORDERED, Selection
+from kvclient._api.tables.sort_keys import NO_VALUE, Kind, sort_key
 from kvclient._api.tables.store import left_s, soon
 from kvclient._base.advice import LoopAdvice, QueryAdvice, hide_catch_alls, wrong_call
 from kvclient._base.key_names import describe
@@ -151,20 +151,45 @@ class Query(LoopAdvice, QueryAdvice, Generic[T]):
     def _matches(self, selection: Selection, count: int, after: bytes | None) -> list[_Match]:
         """Return the first `count` records that follow a place, in their order."""
         matches: dict[bytes, _Match] = {}
-        budget = _Budget(_MOST_CONFIRMED)
+        budget, span = _Budget(_MOST_CONFIRMED), selection.span(after, None)
         for source in self._sources():
+            moved = self._with_default_order(source, budget)
             found: dict[bytes, _Match] = {}
             scanned_to, limit = after, min(count, _MOST_ENTRIES)
             while True:
                 scanned_to, more = self._scan(source, selection, scanned_to, limit, budget)
                 # A record can have moved since its entry was listed, and counts at its new place.
-                span = selection.span(after, scanned_to)
-                found |= {each.record_id: each for each in more if each.place in span}
+                scanned = selection.span(after, scanned_to)
+                found |= {
+                    x.record_id: x for x in more if x.place in scanned and x.record_id not in moved
+                }
                 if scanned_to is None or len(found) >= count:
                     break
                 limit = min(2 * limit, _MOST_ENTRIES)
-            matches |= found
+            matches |= found | {x: each for x, each in moved.items() if each.place in span}
         return sorted(matches.values(), reverse=selection.is_reverse)[:count]
+
+    def _with_default_order(self, source: _Source, budget: _Budget) -> dict[bytes, _Match]:
+        """Return the records whose order comes from a factory, at the places that it gives them.
+
+        A factory with a new result for each read, such as a clock, gives a record no place.
+        """
+        moved: dict[bytes, _Match] = {}
+        if not self._selection.index.has_default_order:
+            return moved
+        unordered = replace(self._selection, bounds=UNORDERED, is_reverse=False)
+        scanned_to, limit = None, _LOOP_PAGES[0]
+        while True:
+            scanned_to, found = self._scan(source, unordered, scanned_to, limit, budget)
+            for each in (x for x in found if x.place in UNORDERED):
+                order = unordered.order_of(self._model.as_read(each.value))
+                if order != unordered.order_of(self._model.as_read(each.value)):
+                    return {}
+                place = order + each.place.removeprefix(NO_VALUE)
+                moved[each.record_id] = each._replace(place=place)
+            if scanned_to is None:
+                return moved
+            limit = _MOST_ENTRIES
 
     def _sources(self) -> list[_Source]:
         own, collection = self._selection.index, self._store.layout.collection
@@ -227,7 +252,7 @@ class Query(LoopAdvice, QueryAdvice, Generic[T]):
         for each in found:
             if (read := self._model.as_read(each.value)) is None:
                 matches += [each] * (factory is None)  # The caller gets its DecodeError.
-            elif selection.matches(read):
+            elif selection.matches(read, each.place):
                 matches.append(each)
             elif factory and factory.is_uniform and not selection.has_value(read):
                 may_have_more = False  # Every record of this source gets the same default.

@@ -29,6 +29,10 @@ class Span(NamedTuple):
         return isinstance(key, bytes) and self.start <= key < self.end
 
 
+UNORDERED = Span(NO_VALUE, NO_VALUE + _LAST)
+"""The keys of the records that have no order."""
+
+
 @dataclass(frozen=True, slots=True)
 class Selection:
     """The entries of one value of an index, between two bounds of its order."""
@@ -87,11 +91,16 @@ class Selection:
         field = self.index.field.stored
         return self.values[0] in field.keys(document_of(record) or {}, checks_types=False)
 
-    def matches(self, record: bytes) -> bool:
-        """Return whether a record has the value, and an order within the bounds."""
-        document = document_of(record) or {}
-        orders = self._order and self._order.keys(document, checks_types=False)
-        return self.has_value(record) and (orders or [NO_VALUE])[0] in self.bounds
+    def order_of(self, record: bytes | None) -> bytes:
+        """Return the sort key of a record's order."""
+        keys = self._order and self._order.keys(document_of(record) or {}, checks_types=False)
+        return keys[0] if keys else NO_VALUE
+
+    def matches(self, record: bytes, place: bytes) -> bool:
+        """Return whether the record in a slot has the value, and an order within the bounds."""
+        return self.has_value(record) and (
+            place in UNORDERED or self.order_of(record) in self.bounds
+        )
 
     @property
     def _order(self) -> Field | None:
@@ -102,7 +111,7 @@ class Selection:
         letter = self.bounds.start[:1]
         if not (letter and self._order and self._order.kind is Kind.JSON):
             return []
-        return [Span(NO_VALUE + _LAST, letter), Span(letter + _LAST, _LAST)]
+        return [Span(UNORDERED.end, letter), Span(letter + _LAST, _LAST)]
 
     def why_incomparable(self, record: bytes, place: bytes) -> str:
         """Return why the bounds cannot be compared with the order of a record in a slot, or ""."""
