@@ -657,6 +657,7 @@ class ListRequest(_message.Message):
     END_TOKEN_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     WITH_TYPED_KEYS_FIELD_NUMBER: _builtins.int
+    CANDIDATES_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     """The keyspace. Empty means "default"."""
     collection: _builtins.bytes
@@ -703,6 +704,11 @@ class ListRequest(_message.Message):
     """Optional: as an entry of PipelineRequest.keyspace_epochs."""
     with_typed_keys: _builtins.bool
     """With LIST_ITEMS: return typed keys too, each with its `type` and without a value. Nodes before 0.9.0 ignore this."""
+    candidates: _builtins.bool
+    """With LIST_KEYS and a collection: return each key that has an unexpired value on any replica that responds, even if
+    another replica has deleted it. This is for index entries, which the caller checks against their records. Nodes up
+    to 0.9.0 ignore this.
+    """
     @_builtins.property
     def trace_state(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
         """Lists only: as in PipelineRequest, under the operation id 0."""
@@ -733,10 +739,11 @@ class ListRequest(_message.Message):
         end_token: _builtins.int = ...,
         epoch: _builtins.int = ...,
         with_typed_keys: _builtins.bool = ...,
+        candidates: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bare", b"bare", "cluster_id", b"cluster_id", "collection", b"collection", "consistency", b"consistency", "cursor", b"cursor", "end", b"end", "end_token", b"end_token", "epoch", b"epoch", "first_token", b"first_token", "id", b"id", "keyspace", b"keyspace", "limit", b"limit", "prefix", b"prefix", "r", b"r", "region", b"region", "reverse", b"reverse", "start", b"start", "timeout_ms", b"timeout_ms", "trace", b"trace", "trace_state", b"trace_state", "what", b"what", "with_entries", b"with_entries", "with_typed_keys", b"with_typed_keys"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bare", b"bare", "candidates", b"candidates", "cluster_id", b"cluster_id", "collection", b"collection", "consistency", b"consistency", "cursor", b"cursor", "end", b"end", "end_token", b"end_token", "epoch", b"epoch", "first_token", b"first_token", "id", b"id", "keyspace", b"keyspace", "limit", b"limit", "prefix", b"prefix", "r", b"r", "region", b"region", "reverse", b"reverse", "start", b"start", "timeout_ms", b"timeout_ms", "trace", b"trace", "trace_state", b"trace_state", "what", b"what", "with_entries", b"with_entries", "with_typed_keys", b"with_typed_keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -211,6 +211,20 @@ class AsyncCollection(AsyncCollectionAccess, AsyncClaims):
         )
         return self._keys_of(request, validation.row_limit(limit), cursor, timeout)
 
+    def _candidates(
+        self, start: bytes, end: bytes, *, reverse: bool, limit: int, timeout: float | None
+    ) -> AsyncListing[bytes]:
+        """List the keys of a range that have an unexpired value on any replica of a read quorum.
+
+        `keys` reads a key again if the replicas differ on it, and so can miss both a key that is
+        being deleted and its replacement. This listing can include deleted keys instead.
+        """
+        request = self._scan_request(
+            pb.LIST_KEYS, None, b"", (start, end), consistency=None, reverse=reverse
+        )
+        request.candidates = True
+        return self._keys_of(request, limit, None, timeout)
+
     @refuse_lone_bound
     async def count(
         self,

@@ -166,7 +166,11 @@ class ClientList(NamedTuple):
     is_bare: bool = False
     """Whether to omit the causal context from each returned item."""
     lists_candidates: bool = False
-    """Whether a scan for keys returns each key that may have a value, even an expired one."""
+    """Whether a scan for keys returns each key that has a value on any of the r replicas, instead
+    of deciding by a quorum read. The caller must then check each key.
+    """
+    lists_expired: bool = False
+    """Whether an expired value makes a key a candidate too."""
     scope: Scope | None = None
     """The level and region, which replace `r`. Without them, any r replicas count."""
     stop: bytes = b""

@@ -31,7 +31,7 @@ def decode_scan(wire: kv_pb2.ListRequest) -> ScanRequest:
         wire.reverse, wire.limit, wire.cursor, wire.r, wire.with_entries, wire.bare,
         consistency=wire.consistency or ("" if wire.region else Consistency.GLOBAL),
         region=wire.region, first_token=wire.first_token, end_token=wire.end_token,
-        epoch=wire.epoch, with_typed_keys=wire.with_typed_keys,
+        epoch=wire.epoch, with_typed_keys=wire.with_typed_keys, lists_candidates=wire.candidates,
     )  # fmt: skip
 
 

@@ -182,6 +182,8 @@ class ScanRequest(NamedTuple):
     """As in `Read`. It needs a collection."""
     with_typed_keys: bool = False
     """As in `ClientList`."""
+    lists_candidates: bool = False
+    """As in `ClientList`. It needs a collection and `ScanDetail.KEYS`."""
     watermark: int = 0
     """A scan of a collection may omit the entries with no higher timestamp."""
 

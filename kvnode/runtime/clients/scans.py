@@ -59,6 +59,10 @@ def build_scan(
                 "no collection"
             )
         what = ScanDetail.ITEMS
+    if request.lists_candidates and not (what is ScanDetail.KEYS and request.collection):
+        raise InvalidOperation(
+            "a scan request with candidates must set 'what' to LIST_KEYS and name a collection"
+        )
     if request.cursor:
         span = _after_cursor(validator, keyspace, request.cursor, span)
     stop = b""
@@ -74,7 +78,7 @@ def build_scan(
         is_use=request.is_use, held_latches=request.held_latches,
         awaits_commands=not (request.collection or span.is_entries_only),
         accepts_loss=request.accepts_loss or what is ScanDetail.RECORDS, match=request.match,
-        with_typed_keys=request.with_typed_keys,
+        with_typed_keys=request.with_typed_keys, lists_candidates=request.lists_candidates,
     )  # fmt: skip
 
 

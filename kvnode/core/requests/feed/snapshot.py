@@ -58,7 +58,7 @@ def scan_request(
     r = complete_r(topology, keyspace)
     return ClientList(
         number, keyspace, span._replace(start=place, hides_members=True), ScanDetail.KEYS, r,
-        request.limit, deadline_us, lists_candidates=True, scope=scope,
+        request.limit, deadline_us, lists_candidates=True, lists_expired=True, scope=scope,
     )  # fmt: skip
 
 

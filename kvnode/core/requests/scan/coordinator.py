@@ -540,7 +540,7 @@ class ScanCoordinator:
         if request.what is ScanDetail.RECORDS:
             self._merge_records(page, part, responses)
             return
-        now_ms = 0 if request.lists_candidates else self._wall_ms
+        now_ms = 0 if request.lists_expired else self._wall_ms
         if request.what is ScanDetail.COUNT and not (_meets_cache_locks(request) or part.changing):
             counted = count_agreed(responses, now_ms=now_ms)
             if counted is not None:

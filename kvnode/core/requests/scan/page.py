@@ -532,6 +532,11 @@ class ScanPage:
         assert len(rows) == len(part.rows)  # A finished part has no outstanding reads.
         added = len(rows) if self.request.what is ScanDetail.COUNT else self._add(rows)
         self.count += added + part.counted
+        if self.request.lists_candidates and is_reverse and added and (part.place or rows[added:]):
+            # An index entry's replacement sorts just above it. A scan that has passed the keys
+            # above an entry, and has yet to read the entry, could therefore miss both.
+            self.place = rows[added - 1].key
+            return False
         if added < len(rows):
             key = rows[added].key
             self.place = key + b"\x00" if is_reverse else key
