@@ -214,7 +214,7 @@ class Query(LoopAdvice, QueryAdvice, Generic[T]):
         start, end = selection.span(after, None)
         if start >= end:
             return None, []
-        listing = store.db.collection(collection).keys(
+        listing = store.db.collection(collection)._candidates(  # noqa: SLF001 -- made for tables
             start, end, reverse=selection.is_reverse, limit=limit, timeout=left_s(until)
         )
         keys = listed(listing)
