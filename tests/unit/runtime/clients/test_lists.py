@@ -10,6 +10,7 @@ import pytest
 from kvnode.core.constants import PAGE_KEYS
 from kvnode.core.keys import encode_key
 from kvnode.core.messages.scans import ClientList, ListedKey, ListResult, ScanDetail
+from kvnode.core.requests.quorum.own_results import is_member_scan
 from kvnode.core.typed_keys import KeyType
 from kvnode.core.versions.record import encode
 from kvnode.core.versions.saved import SavedVersion, packed
@@ -93,6 +94,15 @@ def test_a_typed_key_among_items_is_listed_with_its_type() -> None:
     rows = (ListedKey(encode_key("default", b"k"), key_type=KeyType.SET),)
     (entry,) = encode_page(validator(), request, ListResult(1, rows, 1, b"")).entries
     assert (entry.key, entry.type) == (b"k", "set")
+
+
+def test_candidates_are_listed_only_as_the_keys_of_a_collection() -> None:
+    request = asked(collection=b"room", candidates=True, bare=True)
+    assert (request.lists_candidates, request.lists_expired) == (True, False)
+    assert not is_member_scan(request)  # The node's own copy must not answer it.
+    for fields in ({}, {"collection": b"room", "what": ScanDetail.ITEMS}):
+        with pytest.raises(InvalidOperation, match="candidates"):
+            asked(candidates=True, **fields)
 
 
 def test_each_collection_is_listed_once_and_the_cursor_skips_its_rest() -> None:
