@@ -195,15 +195,19 @@ PAGE_BYTES = 1 << 20
 """A page of a scan's results ends once it holds this many bytes."""
 PAGE_US = 500_000
 """After this many microseconds, a page of a scan is returned with a cursor, even if it is not
-full.
+full. It first finishes its current step.
 """
 PAGE_REST_TIMES, PAGE_REST_US = 2, 12_000
 """While the node serves other clients, a long scan pauses after each step for `PAGE_REST_TIMES`
 times the step's duration, but for at most `PAGE_REST_US` microseconds. The cap exists because a
 very slow step mostly reflects network delay, not load.
 """
-PAGE_READS = 16
-"""The most concurrent quorum reads that scans issue for keys on which the owners disagree."""
+PAGE_READS, PAGE_READS_SLOW = 16, 512
+"""The most concurrent quorum reads that a node's scans issue for keys on which the owners disagree:
+normally, and over slow links. Each page may have one read in flight regardless.
+"""
+PAGE_SLOW_US = 50_000
+"""A scan's step or quorum read that takes this long is assumed to be waiting for a slow link."""
 PAGE_DIFFERENCES = 16
 """If the owners disagree on more entries of a collection than this, a scan tries other owners."""
 

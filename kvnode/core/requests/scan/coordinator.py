@@ -12,10 +12,10 @@ then retries the part. A replica that is behind counts last
 (kvnode.core.requests.scan.hinted_range).
 
 Invariants:
-- Each page is answered exactly once, before its deadline.
+- Each page is answered exactly once, before its deadline. It either advances the scan or fails.
 - A page includes every write in its range that was acknowledged before the page was requested.
 - While the node serves other clients, only one long scan works at a time, in short steps. One that
-  waits for another region or for a latch does not hold up the others.
+  waits for another region, a slow link or a latch does not hold up the others.
 """
 
 from __future__ import annotations
@@ -35,6 +35,8 @@ from kvnode.core.constants import (
     OVERLOADED_RETRY_MS,
     PAGE_DIFFERENCES,
     PAGE_READS,
+    PAGE_READS_SLOW,
+    PAGE_SLOW_US,
     PAGES_MAX,
     PAGES_QUEUED_MAX,
     SLICE_BUSY,
@@ -142,7 +144,7 @@ class ScanCoordinator:
     __slots__ = (
         "_cluster_key", "_coordinator", "_is_busy", "_latched", "_now", "_out", "_pages",
         "_parts", "_probes", "_queued", "_reads", "_replica", "_slices",
-        "_surveys", "_throttled_until", "_unread", "_waiting", "_wall_ms",
+        "_surveys", "_throttled_until", "_waiting", "_wall_ms",
     )  # fmt: skip
 
     def __init__(
@@ -168,12 +170,8 @@ class ScanCoordinator:
         """The per-partition parts of scan pages that are waiting for owners, by request id."""
         self._surveys: dict[int, ScanPage] = {}
         """The pages that have a survey, by its request id."""
-        self._reads: dict[int, tuple[PagePart, StorageKey]] = {}
+        self._reads: dict[int, tuple[ScanPage, PagePart, StorageKey]] = {}
         """The keys for which a scan has a quorum read or a probe in flight, by the read's id."""
-        self._unread: deque[tuple[PagePart, StorageKey]] = deque()
-        """The keys that are waiting for a quorum read, because the replicas' scan responses
-        disagree on them or show siblings.
-        """
         self._waiting: deque[ScanPage] = deque()
         """The scan pages whose next step is delayed in favor of other clients' requests."""
         self._throttled_until = Instant(0)
@@ -318,6 +316,9 @@ class ScanCoordinator:
         """Finish an iteration of the node's loop: time pages out, and resume waiting ones."""
         self._is_busy = is_busy
         for page in [page for page in (*self._pages, *self._queued) if page.ends_at <= self._now]:
+            if not page.latched_reads:
+                for part in page.parts:
+                    part.end_before_undecided()
             if finished := page.finished_parts():
                 self._take_step(page, finished)
             page.failure = self._failed(page.request, ErrorCode.TIMEOUT, _LATE)
@@ -350,13 +351,14 @@ class ScanCoordinator:
 
     def _is_one_working(self) -> bool:
         return any(
-            page.parts and not (page.is_small or page.is_remote or page.latched_reads)
+            page.parts
+            and not (page.is_small or page.is_remote or page.slow_reads or page.latched_reads)
             for page in self._pages
         )
 
     def _start_step(self, page: ScanPage) -> None:
         topology, request = self._replica.topology, page.request
-        page.step_began, page.weak_until = self._now, None
+        page.step_began, page.weak_until, page.slow_reads = self._now, None, 0
         page.step_keys = SLICE_BUSY if self._is_busy else SLICE_KEYS
         scope = request.scope or Scope("", Consistency.GLOBAL, request.r)
         page.parts = [
@@ -579,6 +581,8 @@ class ScanCoordinator:
             return None
         if countOf(merged.keys.values(), False) <= PAGE_DIFFERENCES:
             return None
+        if not page.has_time_to_repeat_step(self._now):
+            return None
         return next((node for node in part.responses if node not in page.left_out), None)
 
     def _merge_records(
@@ -649,9 +653,7 @@ class ScanCoordinator:
     # ---- keys that are read one by one ---------------------------------------------------
 
     def _read_undecided(self, page: ScanPage, part: PagePart) -> None:
-        assert part.rows is not None
-        if None in part.rows.values():
-            self._unread.extend((part, key) for key, row in part.rows.items() if row is None)
+        part.queue_reads()
         if part.records and (
             last := replaced_key_at_end(part, page.request.keyspace, self._wall_ms)
         ):
@@ -659,36 +661,52 @@ class ScanCoordinator:
         if part.changing:
             self._read_again(page, part, changing_keys(part, page.request.what))
         page.trim(part)
-        self._start_reads()
+        if part.unread:
+            self._start_reads()
 
     def _start_reads(self) -> None:
-        while self._unread and len(self._reads) < PAGE_READS:
-            part, key = self._unread.popleft()
-            if (page := self._page_awaiting(part, key)) is None:
-                continue
-            read_id = self._coordinator.internal.expect(self._on_read)
-            self._reads[read_id] = (part, key)
-            request = page.request
-            get = ClientGet(
-                read_id,
-                key,
-                request.keyspace,
-                request.r,
-                Instant(request.deadline_us),
-                NOTHING_SEEN,
-                b"",
-                explain=False,
-                with_header=not is_entry(key),
-                scope=request.scope,
-                accepts_loss=request.accepts_loss,
-            )
-            self._coordinator.on_get(INTERNAL, get)
+        for page in self._pages:
+            for part in page.parts:
+                while part.unread and self._may_read(page):
+                    self._start_read(page, part, part.unread.popleft())
 
-    def _on_read(self, result: Result) -> None:
+    def _may_read(self, page: ScanPage) -> bool:
+        """Return whether a page may start another quorum read.
+
+        Each page may have one, because the others' reads may be slow, or be probes that wait for
+        this page.
+        """
+        most = PAGE_READS_SLOW if page.reads < page.reads_earned else PAGE_READS
+        return not page.reads or len(self._reads) < most
+
+    def _start_read(self, page: ScanPage, part: PagePart, key: StorageKey) -> None:
+        read_id = self._coordinator.internal.expect(partial(self._on_read, self._now))
+        self._reads[read_id] = (page, part, key)
+        page.reads += 1
+        request = page.request
+        get = ClientGet(
+            read_id,
+            key,
+            request.keyspace,
+            request.r,
+            Instant(request.deadline_us),
+            NOTHING_SEEN,
+            b"",
+            explain=False,
+            with_header=not is_entry(key),
+            scope=request.scope,
+            accepts_loss=request.accepts_loss,
+        )
+        self._coordinator.on_get(INTERNAL, get)
+
+    def _on_read(self, began: Instant, result: Result) -> None:
         assert isinstance(result, GetResult | Failure)
-        part, key = self._reads[result.id]
-        page = self._page_awaiting(part, key)
-        if page and (probe := probe_for(key, result, page.request, self._wall_ms)):
+        page, part, key = self._reads[result.id]
+        # Only entries are ordered, so that a writer can stay ahead of a scan.
+        if is_entry(key) and self._now - began >= PAGE_SLOW_US:
+            page.slow_reads += 1
+        probe = probe_for(key, result, page.request, self._wall_ms)
+        if probe and page.awaits(part, key):
             self._probes.run(probe, page.request, partial(self._on_probed, result))
         else:
             self._take_read(result.id, result)
@@ -705,8 +723,9 @@ class ScanCoordinator:
     def _take_read(
         self, read_id: int, result: GetResult | Failure, *, is_empty: bool = False
     ) -> None:
-        part, key = self._reads.pop(read_id)
-        if (page := self._page_awaiting(part, key)) is not None:
+        page, part, key = self._reads.pop(read_id)
+        page.reads -= 1
+        if page.awaits(part, key):
             if isinstance(result, Failure):
                 part.end_before(key, result._replace(id=page.request.id))
             else:
@@ -715,17 +734,11 @@ class ScanCoordinator:
                 # A command that replaces a key's members may have yet to write the new ones.
                 if is_empty or may_return(part, key, result, self._wall_ms):
                     self._read_again(page, part, [key])
-                if page.is_over(self._now) and not page.latched_reads:
-                    part.end_after(key)  # The remaining reads could outlast the deadline.
+                if page.is_late(self._now) and not page.latched_reads:
+                    part.end_before_unread()
             page.trim(part)
             self._finish_step_if_done(page)
         self._start_reads()
-
-    def _page_awaiting(self, part: PagePart, key: StorageKey) -> ScanPage | None:
-        """Return the page to which a part belongs, or None if the part or the key was dropped."""
-        if part.rows is None or key not in part.rows:
-            return None
-        return next((page for page in self._pages if part in page.parts), None)
 
     # ---- keys that a command may be replacing --------------------------------------------
 
@@ -760,8 +773,9 @@ class ScanCoordinator:
         with_members: bool,
     ) -> None:
         page.latched_reads -= 1
-        if part not in page.parts or part.rows is None or key not in part.rows:
+        if not page.awaits(part, key):
             return
+        assert part.rows is not None
         if isinstance(result, Failure):
             part.end_before(key, result)
         elif with_members:

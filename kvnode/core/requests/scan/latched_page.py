@@ -24,12 +24,16 @@ class LatchedPage(ScanPage):
     def __init__(self, session: int, request: ClientList, now: Instant) -> None:
         super().__init__(session, request, now)
         self.is_small = True  # Commands wait for this page, so it is not throttled.
-        self._soft_end = Instant((now + request.deadline_us) // 2)
+        self._soft_end = self._half_time
         self._key, self._cleared = b"", 0
 
     def is_over(self, now: Instant) -> bool:
         """Return whether to answer the page. It never times out into an empty result."""
         return self._is_complete or (self.has_moved and super().is_over(now))
+
+    def is_late(self, now: Instant) -> bool:
+        """Return whether to start no further quorum reads. The first step starts all of its own."""
+        return self.has_moved and super().is_late(now)
 
     @property
     def _capacity(self) -> int:

@@ -12,11 +12,18 @@ found.
 
 A page returns exactly the keys before the position at which the next page resumes. A page's size is
 bounded whatever is stored, and every step advances that position.
+
+Advancing is not enough if a writer adds keys ahead of the scan and deletes them before their quorum
+reads: each page would find new keys, and return none. The scan ends only once a step covers the
+rest of the range and decides all its keys. A step therefore keeps reading for half of the time
+that it has until the deadline. After a step whose reads have dropped most of its keys, the page
+goes on with wider steps, for up to half of the request's timeout.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import deque
 from collections.abc import Sequence, Set
 from itertools import accumulate, islice
 from typing import NamedTuple
@@ -26,6 +33,7 @@ from kvnode.core.constants import (
     PAGE_KEYS,
     PAGE_KEYS_BUSY,
     PAGE_KEYS_SMALL,
+    PAGE_SLOW_US,
     PAGE_US,
     SLICE_BYTES,
     SLICE_KEYS,
@@ -60,10 +68,16 @@ _STEP_TIMES = 8
 """A step may take this many times as long as the previous one before the page ends without it.
 Otherwise a slow node would abandon every wide step, and return one partition in each page.
 """
+_REPEAT_TIMES = 3
+"""A step that is repeated needs about this many round trips: for its slices, for a quorum read, and
+for that read's repair.
+"""
 _GROWTH = 16
 """If a step of a scan finds no matching key, the next step reads this many times as many
 records.
 """
+_READS_GROWTH = 8
+"""Each slow quorum read of a step lets this many more run concurrently."""
 
 
 class SizeEstimate(NamedTuple):
@@ -82,9 +96,9 @@ class PagePart:
     """The part of a page's range that lies within one partition."""
 
     __slots__ = (
-        "changing", "counted", "counts_weak", "examined", "failed", "failure", "hinted", "id",
-        "owners", "partition", "place", "quorums", "records", "requests", "responses", "rows",
-        "span",
+        "changing", "counted", "counts_weak", "dropped", "examined", "failed", "failure",
+        "first_read", "hinted", "id", "owners", "partition", "place", "quorums", "records",
+        "requests", "responses", "rows", "span", "unread",
     )  # fmt: skip
 
     def __init__(self, partition: Partition, span: KeyRange, quorums: Sequence[Quorum]) -> None:
@@ -111,6 +125,12 @@ class PagePart:
         """The keys found in this partition, in scan order, or None until r owners have responded. A
         key maps to None while its quorum read is outstanding.
         """
+        self.unread: deque[StorageKey] = deque()
+        """The keys in `rows` whose quorum read has not started, in scan order."""
+        self.first_read: StorageKey | None = None
+        """The first key that needs a quorum read."""
+        self.dropped = 0
+        """The number of keys that quorum reads have found absent."""
         self.records: dict[StorageKey, bytes] = {}
         """The merged records, if the scan returns whole records."""
         self.changing: set[int] = set()
@@ -195,14 +215,25 @@ class PagePart:
         self._keep(list(self.rows).index(key))
         self.failure = why
 
-    def end_after(self, decided: StorageKey) -> None:
-        """End this part before its first outstanding read, if that lies beyond a decided key."""
+    def queue_reads(self) -> None:
+        """Queue a quorum read for each key that the replicas' responses have not decided."""
         assert self.rows is not None
-        for count, (key, row) in enumerate(self.rows.items()):
-            if row is None:
-                if key < decided if self.span.is_reverse else key > decided:
-                    self._keep(count)
-                return
+        if None in self.rows.values():
+            self.unread.extend(key for key, row in self.rows.items() if row is None)
+            self.first_read = self.unread[0]
+
+    def end_before_unread(self) -> None:
+        """End this part after the keys whose reads have started."""
+        assert self.rows is not None
+        if self.unread:
+            self._keep(list(self.rows).index(self.unread[0]))
+
+    def end_before_undecided(self) -> None:
+        """End this part before its first outstanding read, if that lies beyond a decided key."""
+        if self.rows and None in (rows := list(self.rows.values())):
+            count = rows.index(None)
+            if count or self.first_read not in self.rows:
+                self._keep(count)
 
     def replace_from(self, key: StorageKey, page: ListResult) -> None:
         """Replace the end of this part with a page that begins at a key."""
@@ -229,6 +260,7 @@ class PagePart:
         assert self.rows is not None
         key = next(islice(self.rows, count, None))
         self.rows = dict(islice(self.rows.items(), count))
+        self.unread = deque(filter(self.rows.__contains__, self.unread))
         self.place = StorageKey(key + b"\x00") if self.span.is_reverse else key
 
     def take_read(
@@ -243,6 +275,7 @@ class PagePart:
             self.rows[key] = record_row(key, self.records[key], result.timestamp, now_ms)
         elif result.value is None:
             del self.rows[key]
+            self.dropped += 1
         elif result.detail and result.detail.header and (key_type := type_in(result.value)):
             if what is ScanDetail.ITEMS and not request.with_typed_keys:
                 del self.rows[key]
@@ -267,8 +300,10 @@ class ScanPage:
     __slots__ = (
         "_bytes",
         "_first",
+        "_half_time",
         "_hard_end",
         "_held",
+        "_is_outrun",
         "_last",
         "_records_per_key",
         "_soft_end",
@@ -283,8 +318,10 @@ class ScanPage:
         "listed",
         "parts",
         "place",
+        "reads",
         "request",
         "session",
+        "slow_reads",
         "step_began",
         "step_keys",
         "survey",
@@ -320,7 +357,14 @@ class ScanPage:
         This time is moved earlier once the page has made some progress, because a partial page can
         then be returned.
         """
-        self._soft_end = Instant(now + min(PAGE_US + _ROUND_TRIPS * round_trip_us, time_us // 2))
+        self._half_time = Instant(now + time_us // 2)
+        self._soft_end = min(Instant(now + PAGE_US + _ROUND_TRIPS * round_trip_us), self._half_time)
+        self._is_outrun = False
+        """Whether the last step has found more keys absent by its quorum reads than it has kept."""
+        self.reads = 0
+        """The number of quorum reads and probes in flight."""
+        self.slow_reads = 0
+        """The number of this step's quorum reads of entries that have taken `PAGE_SLOW_US`."""
         self.latched_reads = 0
         """The number of keys that are being read again under their latches."""
         self.left_out: list[NodeNumber] = []
@@ -360,7 +404,25 @@ class ScanPage:
 
     def is_over(self, now: Instant) -> bool:
         """Return whether the page should be answered after the step that has just finished."""
-        return self._is_complete or now >= self._soft_end
+        return self._is_complete or now >= self._steps_until
+
+    def is_late(self, now: Instant) -> bool:
+        """Return whether this step has used half of its time, and should start no more reads."""
+        return now - self.step_began >= self.request.deadline_us - now
+
+    def has_time_to_repeat_step(self, now: Instant) -> bool:
+        """Return whether this step could start again, and still read some keys before it ends."""
+        return now + _REPEAT_TIMES * (now - self.step_began) < self.ends_at
+
+    @property
+    def reads_earned(self) -> int:
+        """How many concurrent reads this page may have because of its slow links."""
+        return _READS_GROWTH * self.slow_reads
+
+    @property
+    def _steps_until(self) -> Instant:
+        """The time from which the page starts no further step."""
+        return self._half_time if self._is_outrun else self._soft_end
 
     @property
     def _is_complete(self) -> bool:
@@ -436,6 +498,10 @@ class ScanPage:
         self.latched_reads += 1
         self.ends_at = self._hard_end
 
+    def awaits(self, part: PagePart, key: StorageKey) -> bool:
+        """Return whether a key's read is needed: neither the key nor its part was dropped."""
+        return part in self.parts and key in (part.rows or ())
+
     def can_use(self, part: PagePart) -> bool:
         """Return whether a part belongs to this step, and follows no part that ends early."""
         return part in self.parts and not any(
@@ -460,13 +526,17 @@ class ScanPage:
         """
         # `all` stops at the first partition that was not read completely.
         is_whole = all(map(self._take, parts))
+        found = sum(part.counted + len(part.rows or ()) for part in parts)
+        self._is_outrun = sum(part.dropped for part in parts) > found
         if self.has_moved:
             overdue_at = Instant(now + _STEP_TIMES * (now - self.step_began))
-            self.ends_at = min(self._hard_end, max(self._soft_end, overdue_at))
+            self.ends_at = min(self._hard_end, max(self._steps_until, overdue_at))
         if not self._is_complete:
-            self._size_next_step(parts, is_whole=is_whole)
+            self._size_next_step(parts, found, is_whole=is_whole)
+            if self._is_outrun and now - self.step_began >= PAGE_SLOW_US:
+                self._records_per_key = SLICE_KEYS  # There is no time to widen the steps gradually.
 
-    def _size_next_step(self, parts: Sequence[PagePart], *, is_whole: bool) -> None:
+    def _size_next_step(self, parts: Sequence[PagePart], found: int, *, is_whole: bool) -> None:
         # Let the previous estimate of a partition's size decay only slowly, because a partition
         # that was read only in part looks smaller than it is.
         keys, size = (7 * each // 8 for each in self._held)
@@ -477,7 +547,6 @@ class ScanPage:
         # Count an empty partition as one record, so that the steps keep growing while the scan
         # crosses empty partitions.
         examined = sum(max(1, each.keys) for each in held)
-        found = sum(part.counted + len(part.rows or ()) for part in parts)
         self._records_per_key = max(1.0, examined / found) if found else _GROWTH * examined
         # After a partition that was not read completely, read one partition at a time. Only a step
         # with a single partition may return a record that exceeds the byte limit.
@@ -509,7 +578,7 @@ class ScanPage:
     @property
     def _step_records(self) -> int:
         """How many records the next step should read to fill the page."""
-        most = SLICE_KEYS if self.is_small else self.step_keys
+        most = SLICE_KEYS if self.is_small or self._is_outrun else self.step_keys
         return max(1, min(most, int(self._capacity * self._records_per_key)))
 
     def _width_for(self, held: SizeEstimate) -> int:
