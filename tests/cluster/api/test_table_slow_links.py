@@ -101,7 +101,7 @@ def by_pages(query):
 
 
 @pytest.mark.parametrize("node", long_except(NODES, "n1"))
-@pytest.mark.parametrize("write", [renew, move_up, move_down])
+@pytest.mark.parametrize("write", long_except([renew, move_up, move_down], renew, move_down))
 def test_queries_find_a_record_whose_entry_keeps_being_replaced(kit, clients, node, write):
     name = f"{write.__name__}_{node}"
     slow, fast = (db.table(name, indexes=INDEXES) for db in clients)
