@@ -1,8 +1,11 @@
 """Turns a record of a file, which is a table row or a JSON object, into a key and a value.
 
 Without --key and --value, a record has the fields of an export. With either, it belongs to an
-ordinary table, in which only the chosen columns have a meaning, and `expires` and `ttl` with
---use-expiry. An error about a column lists the columns that were found.
+ordinary table, in which only the chosen columns have a meaning. An error about a column lists the
+columns that were found.
+
+An expiry removes its row, and other files use the names `expires` and `ttl` for their own data. So
+unless `kvnode export` wrote such a column, --use-expiry or --ignore-expiry must say what it means.
 """
 
 from __future__ import annotations
@@ -12,11 +15,12 @@ import math
 import re
 import shlex
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import count, filterfalse
 from typing import Any
 
-from kvnode.cli.exports import expiry, json_values, mongodb
+from kvnode.cli.exports import cell_types, expiry, json_values, mongodb
 from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import (
     BASE64,
@@ -40,6 +44,8 @@ from kvproto.text.formatting import listed, printable
 Record = Mapping[str, Any]
 _LISTED_MAX = 40
 """The maximum number of column names listed in one message."""
+_EXPORT_HEADER = frozenset((KEY, VALUE, EXPIRES, KEY + BASE64, VALUE + BASE64))
+"""The columns that the tables exported by every release have."""
 _TYPES = {each.word: each for each in KeyType}
 _SCORE = re.compile(rb"[-+]?(inf|infinity|(\d+\.?\d*|\.\d+)(e[-+]?\d+)?)", re.IGNORECASE)
 _ENTRY_ID = re.compile(rb"\d{1,20}-\d{1,20}")
@@ -98,9 +104,19 @@ def _headings(names: Sequence[str]) -> str:
 class Columns:
     """Maps the columns of an import file to their roles: key, value, collection and expiry."""
 
-    def __init__(self, names: Sequence[str], options: Options, notes: Notes) -> None:
-        """Find the column for each role. Raises BadRow if a required column is missing or
-        ambiguous.
+    def __init__(
+        self, names: Sequence[str], options: Options, notes: Notes, separator: str | None = None
+    ) -> None:
+        """Find the column for each role.
+
+        Args:
+            names: The headings of a table, or the fields of a JSON object.
+            options: The options of the import.
+            notes: Receives warnings.
+            separator: The separator of a table, or None for JSON.
+
+        Raises:
+            BadRow: A required column is missing or ambiguous.
         """
         if problem := missing_column(names, options):
             raise BadRow(problem)
@@ -108,6 +124,13 @@ class Columns:
         """The unique names of the columns, by which a record holds its cells."""
         self._options = options
         self._notes = notes
+        self._is_json = separator is None
+        self.has_export_header = not self._is_json and set(map(normalized, names)) >= _EXPORT_HEADER
+        """Whether the file is a table with the header that `kvnode export` writes."""
+        self._unwraps = self._is_json and (
+            not options.is_export or options.pairs or mongodb.ID_FIELD in names
+        )
+        """Whether MongoDB's wrappers are removed from values. An export's values never change."""
         self._stores_record = options.key is not None and options.value is None
         wanted = {KEY: KEY if options.key is None else options.key}
         if options.is_export:
@@ -129,7 +152,15 @@ class Columns:
         """The columns that `row` reads."""
         if self._stores_record and (new := [name for name in self.names if name not in names]):
             notes.add(f"columns with the same heading were stored as {_headings(new)}")
-        self._add_notes(self.names)
+        self._parsers = self._find_parsers(names, separator)
+        self._unused = [name for name in self.names if name not in self.used]
+        if options.is_export and self._unused:
+            notes.add(f"these columns were not imported: {_headings(self._unused)}")
+        self._is_expiry_explicit = options.use_expiry or options.ignore_expiry
+        if not options.is_export and not self._is_expiry_explicit:
+            for name, heading in zip(self.names, names, strict=True):
+                if normalized(heading) in (EXPIRES, TTL) and name not in self._columns.values():
+                    raise _ambiguous_expiry(name)
 
     def _find(self, role: str, wanted: str, headings: Sequence[str]) -> str | None:
         """Return the column named `wanted`. A name that differs only in case or spacing also
@@ -153,26 +184,37 @@ class Columns:
             raise BadRow(f"two columns are called {wanted!r} (found: {found}); {advice}")
         return similar[0] if similar else None
 
-    def _add_notes(self, names: Sequence[str]) -> None:
-        if self._options.is_export:
-            if unused := [name for name in names if name not in self.used]:
-                self._notes.add(f"these columns were not imported: {_headings(unused)}")
-            return
-        if self._options.use_expiry or self._options.ignore_expiry:
-            return
-        for name in names:
-            if normalized(name) in (EXPIRES, TTL) and name not in self._columns.values():
-                self._notes.add(f"column {name!r} has set no expiry; --use-expiry turns that on")
+    def _find_parsers(
+        self, headings: Sequence[str], separator: str | None
+    ) -> dict[str, Callable[[str], Any]]:
+        """Return the parser of each column that --number or --boolean names. Raises BadRow."""
+        parsers: dict[str, Callable[[str], Any]] = {}
+        types: list[tuple[str, Sequence[str] | None, Callable[[str], Any]]] = [
+            ("number", self._options.number, partial(cell_types.number, separator=separator)),
+            ("boolean", self._options.boolean, cell_types.boolean),
+        ]
+        for flag, wanted_names, parse in types:
+            for wanted in wanted_names or ():
+                if (name := self._find(flag, wanted, headings)) is None:
+                    found = _headings(self.names)
+                    raise BadRow(f"there is no column {wanted!r} for --{flag} (found: {found})")
+                if name not in self.used:
+                    raise BadRow(f"--{flag} names column {name!r}, which --value leaves out")
+                if parsers.setdefault(name, parse) is not parse:
+                    raise BadRow(f"both --number and --boolean name column {name!r}")
+        return parsers
 
     def row(self, record: Record) -> Row:
         """Convert an input record to the row to store. Raises BadRow if the record is invalid."""
+        if self._parsers:
+            record = self._parsed(record)
         is_compound = isinstance(self._cell(record, KEY), dict | list)
         if is_compound and self._name(KEY) != mongodb.ID_FIELD:
             raise BadRow(f"the key in column {self._name(KEY)!r} must be a string or a number")
         key = self._data(record, KEY)
         if not key:
             raise BadRow(f"it has no key: column {self._name(KEY)!r} is empty")
-        value = _utf8(record, "row") if self._stores_record else self._data(record, VALUE)
+        value = self._value(record)
         key_type = self._type(record) if TYPE in self._columns else None
         if value is None and key_type not in WITHOUT_VALUE:
             raise BadRow(f"it has no value: column {self._name(VALUE)!r} is null or empty")
@@ -188,6 +230,26 @@ class Columns:
         expires_ms, ttl_s = self._expiry(record)
         row = Row(key, value or b"", expires_ms, collection, ttl_s, key_type)
         return row if key_type is None else self._with_member(row, key_type, record)
+
+    def _parsed(self, record: Record) -> Record:
+        """Return a table's record with numbers and booleans in the columns that have them."""
+        parsed = dict(record)
+        for name, parse in self._parsers.items():
+            text = record[name].strip()
+            try:
+                parsed[name] = parse(text) if text else None
+            except ValueError as error:
+                raise BadRow(f"in column {name!r}, the value {text[:40]!r} {error}") from None
+        return parsed
+
+    def _value(self, record: Record) -> bytes | None:
+        if self._stores_record:
+            return _utf8(mongodb.plain_fields(record) if self._unwraps else record, "row")
+        if (name := self._name(VALUE)) in self._parsers:
+            return _utf8(record[name], VALUE)  # An empty cell is stored as null.
+        if self._unwraps and name in record:
+            record = {**record, name: mongodb.plain(record[name])}
+        return self._data(record, VALUE)
 
     def _type(self, record: Record) -> KeyType | None:
         cell = self._cell(record, TYPE)
@@ -249,16 +311,33 @@ class Columns:
         [(role, text)] = given
         if expiry.is_never(text):
             return 0, math.inf
+        if not self._is_expiry_explicit and not self._is_exported_expiry(record, role, text):
+            raise _ambiguous_expiry(self._name(role))
         try:
             if role == TTL:
                 is_number = isinstance(self._cell(record, TTL), json_values.Number)
                 return 0, expiry.parse_ttl(text, is_json_number=is_number)
             return expiry.parse_time(text, self._options.time_zone, self._notes), 0.0
         except ValueError as error:
-            remedy = "omit --use-expiry" if self._options.use_expiry else "pass --ignore-expiry"
-            advice = f"if the column is not an expiry, {remedy}"
+            instead = " instead" if self._options.use_expiry else ""
+            advice = f"if the column is not an expiry, pass --ignore-expiry{instead}"
             subject = f"in column {self._name(role)!r}, the value {text[:40]!r}"
             raise BadRow(f"{subject} {error} ({advice})") from None
+
+    def _is_exported_expiry(self, record: Record, role: str, text: str) -> bool:
+        """Return whether an expiry is in an export, to judge by the header or the JSON object."""
+        if not self._is_json:
+            return self.has_export_header
+        if role != EXPIRES or self._unused or not expiry.has_export_format(text):
+            return False
+        return all(type(cell) is str for cell in record.values())  # A Number is a str too.
+
+
+def _ambiguous_expiry(name: str) -> BadRow:
+    return BadRow(
+        f"column {name!r} may or may not be the expiry of each row. If it is, pass --use-expiry, "
+        "which also skips rows that have expired. If it is ordinary data, pass --ignore-expiry"
+    )
 
 
 def _text(cell: Any) -> str:

@@ -9,6 +9,7 @@ from kvnode.cli.argument_types import (
     Parser,
     encoding,
     file_name,
+    integer,
     key,
     path,
     seconds_or_never,
@@ -35,6 +36,18 @@ def _import(parser: Parser) -> None:
     )  # fmt: skip
     parser.add_argument("--value", metavar="COLUMN", help="the column with the values")
     parser.add_argument(
+        "--number", action="append", metavar="COLUMN",
+        help="store this column of a table as JSON numbers, and empty cells as null; repeatable",
+    )  # fmt: skip
+    parser.add_argument(
+        "--boolean", action="append", metavar="COLUMN",
+        help="store this column of a table as true or false, and empty cells as null; repeatable",
+    )  # fmt: skip
+    parser.add_argument(
+        "--last-wins", action="store_true",
+        help="if rows with the same key differ, store the last one instead of refusing the file",
+    )  # fmt: skip
+    parser.add_argument(
         "--prefix", type=key, default=b"", metavar="P", help="prepend this to each key"
     )
     parser.add_argument(
@@ -44,11 +57,13 @@ def _import(parser: Parser) -> None:
     expiry = parser.add_mutually_exclusive_group()
     expiry.add_argument(
         "--use-expiry", action="store_true",
-        help="with --key or --value: let a column expires or ttl set each row's expiry",
+        help="let a column expires or ttl set each row's expiry, and skip rows that have expired "
+        "(default for an export)",
     )  # fmt: skip
     expiry.add_argument(
-        "--ignore-expiry", action="store_true", help="ignore the columns expires and ttl"
-    )
+        "--ignore-expiry", action="store_true",
+        help="treat the columns expires and ttl like any other, so that they set no expiry",
+    )  # fmt: skip
     parser.add_argument(
         "--time-zone", type=time_zone, metavar="ZONE",
         help="the time zone of expiry times that have none, such as UTC or Europe/Paris",
@@ -66,7 +81,12 @@ def _import(parser: Parser) -> None:
     parser.add_argument(
         "--no-quotes", action="store_true", help="treat quotes in a table as ordinary characters"
     )
-    parser.add_argument(
+    header = parser.add_mutually_exclusive_group()
+    header.add_argument(
+        "--header-line", type=integer("a line number", 1, 1_000), metavar="N",
+        help="the table's header is on this line; skip the lines above it (default: detect)",
+    )  # fmt: skip
+    header.add_argument(
         "--no-header", action="store_true",
         help="the table's first row is data, and its columns are called 1, 2 and so on; "
         "--key 0 uses the row numbers as keys",

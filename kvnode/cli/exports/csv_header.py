@@ -1,8 +1,9 @@
 """Finds the header of a table, and with it the character that separates the cells.
 
 The header is the first line that has the required columns; a title may precede it. If no line has
-them, the error lists the columns of the line that looks most like a header. With --no-header, the
-columns are numbered instead.
+them, the error lists the columns of the line that looks most like a header. Neither the header nor
+a title is imported, so a file in which either looks like data is refused, unless --header-line
+names the header. With --no-header, the columns are numbered instead.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from kvnode.cli.exports.columns import missing_column
+from kvnode.cli.exports.columns import missing_column, normalized
 from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import BadLine
 from kvproto.text.formatting import listed
@@ -28,7 +29,7 @@ _SEPARATORS = ",;\t|"
 _RULE = re.compile(r"[-+|: ─-╿]*(---|───)[-+|: ─-╿]*")
 """Matches the rule (such as `----+----`) that a database shell draws under a table's header."""
 _JSON_LINE = re.compile(r'\[?\{\s*("[^"]*"\s*:|$)|\[\s*$')
-_SEPARATOR_LINE = re.compile(r'"?sep=.', re.IGNORECASE)
+_SEPARATOR_LINE = re.compile(r'"?sep=.[",;\t| ]*\s*\Z', re.IGNORECASE)
 """Matches the `sep=;` line with which an Excel CSV file declares its separator."""
 
 
@@ -72,8 +73,10 @@ def find_header(head: Sequence[str], options: Options, notes: Notes) -> Header:
     if options.no_header:
         return _numbered_header(head, options)
     candidates = list(_candidates(head, options))
+    if options.header_line and not candidates:
+        raise BadLine(options.header_line, "--header-line names this line, but it has no columns")
     fitting = [one for one in candidates if missing_column(one.names, options) is None]
-    if not fitting:
+    if not fitting and not options.header_line:
         for number, line in enumerate(head[1:], 2):
             if _JSON_LINE.match(line):
                 raise BadLine(1, f"JSON begins on line {number}; remove the text above it")
@@ -93,6 +96,9 @@ def find_header(head: Sequence[str], options: Options, notes: Notes) -> Header:
         advice = f"But if this row is data and no header, pass {_headerless_flags(header)} instead"
         raise BadLine(header.first_line, f"{problem}. {advice}")
     above = head[: header.first_line - 1]
+    if not options.header_line:
+        _refuse_column_numbers(header, options)
+        _refuse_rows_above(header, above, options)
     if any(
         line.strip(_SEPARATORS + ' "\r\n') and not _SEPARATOR_LINE.match(line) for line in above
     ):
@@ -100,6 +106,42 @@ def find_header(head: Sequence[str], options: Options, notes: Notes) -> Header:
     if header.is_spaced:
         notes.add("the header has a space after each separator, so such spaces were removed")
     return header
+
+
+def _refuse_column_numbers(header: Header, options: Options) -> None:
+    """Raise BadLine if --key and --value could be the numbers of columns, and not their names."""
+    numbers = {str(number) for number in range(len(header.cells) + 1)}
+    named = [normalized(name) for name in (options.key, options.value) if name is not None]
+    if options.key is not None and numbers.issuperset(named):
+        flags = f"--key {named[0]}" + "".join(f" --value {name}" for name in named[1:])
+        raise BadLine(
+            header.first_line,
+            f"this line has a cell {named[0]!r}, but may be data. If it is the header, pass "
+            f"--header-line {header.first_line}. If the table has no header, and its columns are "
+            f"to be numbered, pass --no-header {flags}",
+        )
+
+
+def _refuse_rows_above(header: Header, above: Sequence[str], options: Options) -> None:
+    """Raise BadLine if a line above the header looks like a row, as in a file that was sorted.
+
+    A spreadsheet pads a title with empty cells, so the number of cells alone proves nothing. A line
+    counts as a row if two of its cells are filled, or all of them if a blank line follows it.
+    """
+    width = len(header.names)
+    table = reader(above, header.separator, options)
+    lines = [(table.line_num, cells, sum(map(bool, map(str.strip, cells)))) for cells in table]
+    least = min(2, width)
+    for line, cells, filled in reversed(lines):
+        if not filled:
+            least = max(2, width)
+        elif len(cells) >= width and filled >= least and not _SEPARATOR_LINE.match(above[line - 1]):
+            raise BadLine(
+                line,
+                f"it looks like a row, but the header is below it, on line {header.first_line}. "
+                "Move the header to the top, or skip the lines above it with "
+                f"--header-line {header.first_line}",
+            )
 
 
 def _numbered_header(head: Sequence[str], options: Options) -> Header:
@@ -143,8 +185,8 @@ def _headerless_flags(header: Header) -> str:
 
 
 def _candidates(head: Sequence[str], options: Options) -> Iterator[Header]:
-    """Yield each line that is not blank, split at each possible separator."""
-    for above in range(len(head)):
+    """Yield each line that may be the header, split at each possible separator."""
+    for above in [options.header_line - 1] if options.header_line else range(len(head)):
         for separator in options.separator or _SEPARATORS:
             table = reader(head[above:], separator, options)
             header = Header(above + 1, above + 1, separator, next(table, []))

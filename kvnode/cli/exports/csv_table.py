@@ -15,7 +15,6 @@ from typing import IO
 
 from kvnode.cli.exports.columns import Columns, normalized
 from kvnode.cli.exports.csv_header import (
-    ROW_NUMBER,
     TITLE_LINES,
     Header,
     column_names,
@@ -69,7 +68,7 @@ def read(lines: Iterable[str], options: Options, notes: Notes) -> Iterator[Row]:
     """
     csv.field_size_limit(LINE_MAX)
     following = iter(lines)
-    head, unreadable = _head(following)
+    head, unreadable = _head(following, TITLE_LINES + (options.header_line or 1) - 1)
     try:
         header = find_header(head, options, notes) if any(map(str.strip, head)) else None
     except BadLine as error:
@@ -82,13 +81,13 @@ def read(lines: Iterable[str], options: Options, notes: Notes) -> Iterator[Row]:
         raise BadLine(1, text)
 
 
-def _head(lines: Iterator[str]) -> tuple[list[str], BadLine | None]:
+def _head(lines: Iterator[str], most: int) -> tuple[list[str], BadLine | None]:
     """Return the lines that may contain the header, and the error if one of them is unreadable."""
     head: list[str] = []
     try:
         for line in lines:
             head.append(line)
-            if len(head) == TITLE_LINES or sum(map(len, head)) > _HEAD_CHARACTERS:
+            if len(head) == most or sum(map(len, head)) > _HEAD_CHARACTERS:
                 break
     except BadLine as error:
         return head, error
@@ -108,12 +107,18 @@ class _Table:
         self._header = header
         self._options = options
         self._notes = notes
-        self._has_export_header = set(FIELDS) <= set(map(normalized, header.names))
         try:
-            self._columns = Columns(column_names(header, options), options, notes)
+            self._columns = Columns(column_names(header, options), options, notes, header.separator)
         except BadRow as error:
             raise BadLine(header.first_line, str(error)) from None
         self._names = self._columns.names[: len(header.names)]
+        self._has_export_header = self._columns.has_export_header
+        self._is_header_distinctive = len(header.names) > 1 and any(
+            map(str.isalpha, "".join(header.cells))
+        )
+        """Whether a row that equals the header is unlikely to be data. One word may well be, and so
+        may numbers.
+        """
 
     def rows(self, lines: Iterable[str]) -> Iterator[Row]:
         """Yield the table's rows. Raises BadLine at the first invalid line."""
@@ -121,9 +126,7 @@ class _Table:
         table = reader(
             lines, header.separator, self._options, strict=True, skipinitialspace=header.is_spaced
         )
-        distinct = DistinctKeys(
-            f"choose a unique column, or number the rows with --no-header --key {ROW_NUMBER}"
-        )
+        distinct = DistinctKeys(self._options)
         line = header.last_line + 1
         try:
             for cells in table:
@@ -132,7 +135,8 @@ class _Table:
                         self._note_swallowed_rows(cells)
                     count += 1
                     row = self._columns.row(self._record(cells, count))
-                    yield distinct.checked(row) if self._options.no_header else row
+                    distinct.check(row, self._names)
+                    yield row
                 line = header.last_line + table.line_num + 1
         except BadRow as error:
             raise BadLine(line, str(error)) from None
@@ -166,7 +170,9 @@ class _Table:
             != list(map(normalized, self._header.cells))
         ):
             return True
-        if self._options.is_export and not self._has_export_header:
+        if not self._has_export_header and (
+            self._options.is_export or not self._is_header_distinctive
+        ):
             self._notes.add("a row that is identical to the header row was imported as data")
             return True  # The line may be real data: the key "key" with the value "value".
         self._notes.add("rows that repeat the header were not imported")

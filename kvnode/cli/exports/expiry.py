@@ -26,13 +26,14 @@ _SECONDS = re.compile(_NUMBER.pattern + "([eE][-+]?[0-9]{1,3})?")
 """Matches a TTL, which may use scientific notation. A Unix time may not, because that notation
 means that a spreadsheet has rounded it.
 """
-_THOUSANDS = re.compile(r"[1-9][0-9]{0,2}\.[0-9]{3}")
+THOUSANDS = re.compile(r"[1-9][0-9]{0,2}\.[0-9]{3}")
 """Matches an ambiguous number such as 3.600, which means 3600 in many locales."""
 _UNIX_SECONDS = range(10**9, 10**11)
 """The numbers that are read as Unix seconds (the years 2001 to 5138). Read as milliseconds, they
 would be no later than 1973.
 """
 _YEAR_10000_MS = 253_402_300_800_000
+_EXPORTED = re.compile(r"[0-9]{4}(-[0-9]{2}){2}T[0-9]{2}(:[0-9]{2}){2}\.[0-9]{3}Z|[0-9]{15,20}")
 
 
 def is_never(text: str) -> bool:
@@ -48,13 +49,18 @@ def format_time(expires_ms: int) -> str:
     return f"{at:%Y-%m-%dT%H:%M:%S}.{at.microsecond // 1000:03}Z"
 
 
+def has_export_format(text: str) -> bool:
+    """Return whether a time is written as `format_time` writes it."""
+    return _EXPORTED.fullmatch(text) is not None
+
+
 def parse_ttl(text: str, *, is_json_number: bool) -> float:
     """Parse a TTL in seconds. Raises ValueError if it is out of range or ambiguous."""
     if _SECONDS.fullmatch(text) and is_unix_time(float(text), time.time()):
         raise ValueError("looks like a Unix time: for an expiry time, name the column expires")
     if not _SECONDS.fullmatch(text) or not 0 < float(text) <= TTL_S:
         raise ValueError(f"must be seconds (above 0, at most {TTL_S:,.0f}) or '{NEVER}'")
-    if not is_json_number and _THOUSANDS.fullmatch(text):
+    if not is_json_number and THOUSANDS.fullmatch(text):
         raise ValueError(
             f"is ambiguous: write {text.replace('.', '')} or {text}0, depending on whether the "
             "period separates thousands or decimals"
@@ -79,6 +85,9 @@ def parse_time(text: str, zone: tzinfo | None, notes: Notes) -> int:
         at = datetime.fromisoformat(text.replace(" UTC", "Z"))
     except ValueError:
         raise ValueError(f"must look like 2026-12-31T23:59:59Z, Unix time or '{NEVER}'") from None
+    if at.replace(tzinfo=UTC) <= _EPOCH or (at.tzinfo and at <= _EPOCH):
+        # Many programs write such a time for "not set". Taking it literally would drop the row.
+        raise ValueError(f"probably stands for no expiry: write '{NEVER}', or leave it empty")
     if at.tzinfo is None:
         if zone is None:
             raise ValueError("has no time zone: name one, as in --time-zone UTC")

@@ -13,7 +13,8 @@ from collections.abc import Iterable, Iterator
 from functools import lru_cache, partial
 from typing import Any
 
-from kvnode.cli.exports.columns import Columns
+from kvnode.cli.errors import UsageError
+from kvnode.cli.exports.columns import Columns, missing_column
 from kvnode.cli.exports.json_values import Number, decode_at, encode, quoted
 from kvnode.cli.exports.mongodb import ID_FIELD
 from kvnode.cli.exports.options import Notes, Options
@@ -32,8 +33,6 @@ _LONGEST_TOKEN = len(r"\ud83d\ude00")
 the buffer may only mean that more input is needed.
 """
 _PAIRS_ADVICE = "But if each field is a key with its value, pass --pairs instead"
-_ROWS_ADVICE = "if each object is a row, omit --pairs, and choose the key with --key COLUMN"
-_ID_ADVICE = f"to store each document under its id, pass --key {ID_FIELD}"
 
 
 def encode_row(row: Row) -> str:
@@ -51,20 +50,28 @@ def is_text(text: str) -> bool:
 def read(chunks: Iterable[str], options: Options, notes: Notes) -> Iterator[Row]:
     """Yield a row for each object in a text that arrives in chunks of any size.
 
-    Raises: BadLine.
+    Raises:
+        BadLine: The text is invalid.
+        UsageError: An option applies only to tables.
     """
+    if options.number or options.boolean or options.header_line:
+        raise UsageError(
+            "--number, --boolean and --header-line apply to tables, but this file is JSON"
+        )
     scanner = _Scanner(iter(chunks), has_pairs=options.pairs)
     columns_for = lru_cache(partial(Columns, options=options, notes=notes))
-    distinct = DistinctKeys(_ROWS_ADVICE if options.pairs else _ID_ADVICE)
+    distinct = DistinctKeys(options)
     try:
         for record in scanner.objects():
             try:
                 columns = columns_for(tuple(record))
             except BadRow as error:
-                raise BadRow(f"{error}{'' if scanner.item else _layout_advice(record)}") from None
+                if scanner.item or not missing_column(tuple(record), options):
+                    raise
+                raise BadRow(f"{error}{_layout_advice(record)}") from None
             row = columns.row(record)
-            is_doubtful = options.pairs or (options.is_export and ID_FIELD in record)
-            yield distinct.checked(row) if is_doubtful else row
+            distinct.check(row, record)
+            yield row
     except (BadRow, RecursionError) as error:
         why = str(error) if isinstance(error, BadRow) else "the JSON is nested too deeply"
         item = f"item {scanner.item:,} of the array: " if scanner.item else ""

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import tzinfo
 
 from kvnode.cli.data.files import SHOWN_MAX
+from kvnode.cli.errors import UsageError
 
 
 @dataclass(frozen=True, slots=True)
@@ -15,6 +17,9 @@ class Options:
     key: str | None = None
     value: str | None = None
     prefix: bytes = b""
+    number: Sequence[str] | None = None
+    boolean: Sequence[str] | None = None
+    last_wins: bool = False
     ignore_expiry: bool = False
     use_expiry: bool = False
     time_zone: tzinfo | None = None
@@ -22,7 +27,12 @@ class Options:
     separator: str | None = None
     no_quotes: bool = False
     no_header: bool = False
+    header_line: int | None = None
     pairs: bool = False
+
+    def __post_init__(self) -> None:
+        if self.is_export and (self.number or self.boolean):
+            raise UsageError("--number and --boolean apply only to a table with --key or --value")
 
     @property
     def is_export(self) -> bool:

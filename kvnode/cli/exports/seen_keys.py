@@ -7,9 +7,14 @@ false match negligible for any file.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Container
 from hashlib import blake2b
 
+from kvnode.cli.exports.csv_header import ROW_NUMBER
+from kvnode.cli.exports.mongodb import ID_FIELD
+from kvnode.cli.exports.options import Options
 from kvnode.cli.exports.rows import BadRow, Row
+from kvnode.core.typed_keys import KeyType
 from kvproto.text.formatting import printable
 
 
@@ -35,24 +40,41 @@ class SeenKeys:
 
 
 class DistinctKeys:
-    """Refuses a row that would replace another, in a file that has not named its key column.
+    """Refuses a row that would replace a different row of the same file, unless --last-wins is set.
 
-    Such a file's keys come from a column that an error message has suggested, so a repeated key
-    usually means that it is the wrong one.
+    An export has each key once, and in other files a repeated key usually means that the key column
+    is the wrong one. The rows of a typed key add to each other, so they only have to agree on the
+    type and the expiry.
     """
 
-    def __init__(self, advice: str) -> None:
-        self._advice, self._keys, self._pairs = advice, SeenKeys(), SeenKeys()
+    def __init__(self, options: Options) -> None:
+        self._options, self._keys, self._contents = options, SeenKeys(), SeenKeys()
 
-    def checked(self, row: Row) -> Row:
-        """Return a row, or raise BadRow if an earlier one has its key and another value."""
-        is_new_pair = self._pairs.add(row.key, row.value)
-        if not self._keys.add(b"", row.key) and is_new_pair:
-            key = printable(row.key[:40])
+    def check(self, row: Row, columns: Container[str]) -> None:
+        """Raise BadRow if an earlier row has the same key, but another value, expiry or type."""
+        if self._options.last_wins:
+            return
+        value = row.value if row.key_type in (None, KeyType.HYPERLOGLOG) else b""
+        content = b"%d:%b%d,%r,%r,%b" % (
+            len(row.key), row.key, row.expires_ms, row.ttl_s, row.key_type, value
+        )  # fmt: skip
+        if self._contents.add(row.collection, content) and not self._keys.add(
+            row.collection, row.key
+        ):
             raise BadRow(
-                f"an earlier row also has the key '{key}', and would be lost: {self._advice}"
+                f"an earlier row also has the key '{printable(row.key[:40])}', and would be lost. "
+                f"To store the last row of each key, pass --last-wins. {self._advice(columns)}"
             )
-        return row
+
+    def _advice(self, columns: Container[str]) -> str:
+        if self._options.pairs:
+            return "If each object is a row, omit --pairs, and choose the key with --key COLUMN"
+        if ID_FIELD in columns and self._options.key != ID_FIELD:
+            return f"To store each document under its id, pass --key {ID_FIELD}"
+        advice = "To store every row, choose a unique column with --key COLUMN"
+        if self._options.no_header:
+            advice += f", or number the rows with --no-header --key {ROW_NUMBER}"
+        return advice
 
 
 def _hashed(collection: bytes, key: bytes) -> tuple[bytes, bytes]:

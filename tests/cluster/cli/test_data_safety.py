@@ -284,7 +284,7 @@ async def stored(db, name, key):
 
 def test_an_import_reads_unix_seconds_and_keeps_line_ends_in_cells(db, name, run, tmp_path):
     (file := tmp_path / "rows.csv").write_bytes(b'key,value,expires\r\nk,"a\r\nb",4102444800\r\n')
-    run("import", file, "--keyspace", name)
+    run("import", file, "--keyspace", name, "--use-expiry")
     assert list(db.keyspace(name).rows()) == [(b"k", b"a\r\nb", 4_102_444_800_000)]
 
 

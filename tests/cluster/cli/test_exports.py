@@ -22,7 +22,7 @@ def test_import_reads_a_csv_file_saved_by_a_spreadsheet(trio: Nodes, tmp_path: P
     file = tmp_path / "customers.csv"
     file.write_bytes(TABLE.encode("utf-16"))
 
-    status, printed = trio.run("import", str(file))
+    status, printed = trio.run("import", str(file), "--use-expiry")
 
     assert status == 0, printed
     assert "imported 2 keys in " in printed
@@ -79,7 +79,7 @@ def test_an_ordinary_table_is_stored_by_its_key_column(trio, tmp_path):
     file.write_bytes(b'iata,name,expires\r\nA,old,\r\nA,"two\r\nlines",4102444800\r\n')
 
     status, output = trio.run(
-        "import", str(file), "--key", "iata", "--prefix", "air:", "--use-expiry"
+        "import", str(file), "--key", "iata", "--prefix", "air:", "--use-expiry", "--last-wins"
     )
 
     assert status == 0, output
@@ -97,7 +97,7 @@ def test_large_values_keep_their_expiry_in_a_keyspace_with_a_default_ttl(trio, t
         client.create_keyspace("large", ttl=500)
         wait_for_topology(client)
 
-        status, output = trio.run("import", str(file), "--keyspace", "large")
+        status, output = trio.run("import", str(file), "--keyspace", "large", "--use-expiry")
 
         assert status == 0, output
         assert "default TTL of 500 s" in output

@@ -171,7 +171,7 @@ class ImportTable(WritingCommand):
         text = json.dumps(records) if self.is_json else "ID;Text;Expires\r\n" + "".join(lines)
         (world.files / "table").write_bytes(text.encode("utf-8-sig"))
         columns = ["--key", "id", "--value", "text", "--prefix", "row:", "--use-expiry"]
-        return ["import", "table", *columns, "--keyspace", self.keyspace]
+        return ["import", "table", *columns, "--last-wins", "--keyspace", self.keyspace]
 
 
 @step()

@@ -18,3 +18,8 @@ rows = st.builds(
     member=st.just(b""),
     entry_id=st.just(b""),
 )
+
+
+def exports(**limits):
+    """Return a strategy for the rows of one export, which has each key once."""
+    return st.lists(rows, unique_by=lambda row: (row.collection, row.key), **limits)

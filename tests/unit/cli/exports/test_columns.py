@@ -17,7 +17,7 @@ END_OF_2030_MS = 1_924_992_000_000
 
 
 def row_of(fields, line, **options):
-    [row] = read("\n" * (line - 1) + json.dumps(fields), **options)
+    [row] = read("\n" * (line - 1) + json.dumps(fields), use_expiry=True, **options)
     return row
 
 
@@ -134,12 +134,15 @@ def test_an_expiry_is_read_as_programs_write_it(expires):
     ("expires", "note"), [(1_924_992_000, "Unix seconds"), (END_OF_2030_MS * 1000, "year 9999")]
 )
 def test_a_unit_that_may_surprise_is_noted(expires, note):
-    assert note in read_with_notes(f"key,value,expires\na,b,{expires}\n")[1]
+    assert note in read_with_notes(f"key,value,expires\na,b,{expires}\n", use_expiry=True)[1]
 
 
-@pytest.mark.parametrize("expires", ["1970-01-01T00:00:00Z", "1960-01-01T00:00:00Z"])
-def test_a_time_at_or_before_the_epoch_has_expired(expires):
-    assert row_of({"key": "k", "value": "", "expires": expires}, 1).expires_ms == 1
+@pytest.mark.parametrize(
+    "expires", ["1970-01-01T00:00:00.000Z", "1969-12-31T19:00-05:00", "1970-01-01", "0001-01-01"]
+)
+def test_a_time_that_programs_write_for_no_expiry_does_not_drop_its_row(expires):
+    with pytest.raises(BadLine, match="never"):
+        row_of({"key": "k", "value": "", "expires": expires}, 1, time_zone=UTC)
 
 
 def test_a_time_without_a_zone_is_in_the_named_zone():
@@ -157,7 +160,7 @@ def test_a_time_in_a_clock_change_is_the_later_one(local):
 
 
 def test_a_ttl_column_holds_seconds_or_never():
-    rows = read("key,value,TTL\na,,6.0E+01\nb,,0.5\nc,,\nd,,never\ne,,-1\n")
+    rows = read("key,value,TTL\na,,6.0E+01\nb,,0.5\nc,,\nd,,never\ne,,-1\n", use_expiry=True)
 
     assert [row.ttl_s for row in rows] == [60, 0.5, 0, math.inf, math.inf]
     assert row_of({"key": "k", "value": "", "ttl": 1.234}, 1).ttl_s == 1.234
@@ -167,15 +170,3 @@ def test_never_survives_a_round_trip():
     row = Row(b"k", b"v", ttl_s=math.inf)
 
     assert row_of(fields_of(row, always), 1) == row
-
-
-def test_an_expiry_column_of_an_ordinary_table_is_data_unless_it_is_chosen():
-    table = "host,ttl\na,60\n"
-
-    [row], notes = read_with_notes(table, key="host")
-
-    assert row.ttl_s == 0
-    assert "--use-expiry" in notes
-    assert read(table, key="host", use_expiry=True) == [row._replace(ttl_s=60)]
-    assert read("key,value,ttl\na,b,60\n", ignore_expiry=True) == [Row(b"a", b"b")]
-    assert read(table, key="host", value="ttl") == [Row(b"a", b"60")]

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from kvnode.cli.exports.csv_table import Writer
 from kvnode.cli.exports.rows import BadLine, Row
 from tests.unit.cli.exports.reading import read, read_with_notes
-from tests.unit.cli.exports.strategies import rows
+from tests.unit.cli.exports.strategies import exports
 
 SEVERAL = [
     Row(b"user:1", b"Ada, Countess of Lovelace"),
@@ -49,7 +49,7 @@ def saved_again(text: str, separator: str = ",", *, end: str = "\r\n", quoting: 
 
 
 @pytest.mark.slow
-@given(st.lists(rows, max_size=5), st.sampled_from(",\t"))
+@given(exports(max_size=5), st.sampled_from(",\t"))
 def test_rows_round_trip_through_csv(several: list[Row], separator: str) -> None:
     assert read(written(several, separator)) == several
 
@@ -171,7 +171,7 @@ def test_the_separator_and_the_absence_of_quoting_can_be_named():
     ],
 )
 def test_a_reading_that_may_surprise_is_noted(table, note):
-    found, notes = read_with_notes(table)
+    found, notes = read_with_notes(table, use_expiry=True)
 
     assert len(found) == 1
     assert note in notes

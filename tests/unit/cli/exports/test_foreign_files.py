@@ -4,35 +4,16 @@ from __future__ import annotations
 
 import itertools
 import json
-import re
-import shlex
-from dataclasses import fields
 
 import pytest
 
-from kvnode.cli.arguments import parse
-from kvnode.cli.commands import COMMANDS
 from kvnode.cli.errors import UsageError
 from kvnode.cli.exports import json_lines
 from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import BadLine, Row
-from tests.unit.cli.exports.reading import read
+from tests.unit.cli.exports.reading import advice, imported, read
 
 UUID = "3b241101-e2bb-4255-8caf-4136c566a962"
-FLAGS = re.compile(r"--[\w-]+(?: (?:'[^']*'|--[\w-]+|\d|_id|tab|key|value|,))*")
-
-
-def imported(content, flags=""):
-    arguments = parse("import", COMMANDS["import"], ["-", *shlex.split(flags)])
-    rows = read(content, **{flag.name: getattr(arguments, flag.name) for flag in fields(Options)})
-    return {row.key.decode(): row.value.decode() for row in rows}
-
-
-def advice(content, flags=""):
-    """Return the last options that the error suggests."""
-    with pytest.raises(BadLine) as refused:
-        imported(content, flags)
-    return FLAGS.findall(str(refused.value))[-1]
 
 
 @pytest.mark.parametrize("layout", ["{}\n", "[{}]"])
@@ -51,11 +32,12 @@ def advice(content, flags=""):
         ({"year": 2031, "city": "Oslo"}, '{"year":2031,"city":"Oslo"}'),
     ],
 )
-def test_a_mongodb_document_is_stored_unchanged_under_its_id(given, key, layout):
-    document = json.dumps({"_id": given, "age": {"$numberInt": "20"}}, separators=(",", ":"))
-    content = layout.format(document)
+def test_a_mongodb_document_is_stored_under_its_id(given, key, layout):
+    content = layout.format(json.dumps({"_id": given, "age": {"$numberInt": "20"}}))
 
-    assert imported(content, advice(content)) == {key: document}
+    [(found, document)] = imported(content, advice(content)).items()
+
+    assert (found, json.loads(document)["age"]) == (key, 20)
 
 
 @pytest.mark.parametrize("at", ["2031-01-01T00:00:00Z", {"$numberLong": "1924992000000"}])
@@ -128,8 +110,14 @@ def test_an_expiry_column_that_occurs_twice_is_refused():
 
 
 @pytest.mark.parametrize(
-    ("content", "flags"), [("a,b\n", "--pairs"), ("{}", "--no-header"), ("{}", "--pairs --key a")]
-)
+    ("content", "flags"),
+    [
+        ("a,b\n", "--pairs"), ("{}", "--no-header"), ("{}", "--pairs --key a"),
+        ("{}", "--header-line 1"), ('{"a": "1"}', "--key a --number a"),
+        ('{"a": "1"}', "--key a --boolean a"), ("key,value\na,1\n", "--number value"),
+        ("a,b\n", "--no-header --header-line 1"),
+    ],
+)  # fmt: skip
 def test_an_option_that_does_not_fit_the_file_is_refused(content, flags):
     with pytest.raises(UsageError):
         imported(content, flags)

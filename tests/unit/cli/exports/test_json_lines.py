@@ -7,18 +7,17 @@ import json
 
 import pytest
 from hypothesis import given
-from hypothesis import strategies as st
 
 from kvnode.cli.exports import json_lines
 from kvnode.cli.exports.json_lines import encode_row
 from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import BadLine, Row
 from tests.unit.cli.exports.reading import read
-from tests.unit.cli.exports.strategies import rows
+from tests.unit.cli.exports.strategies import exports
 
 
 @pytest.mark.slow
-@given(st.lists(rows))
+@given(exports())
 def test_rows_round_trip_through_json_lines(several: list[Row]) -> None:
     lines = [encode_row(row) for row in several]
 

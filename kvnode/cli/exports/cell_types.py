@@ -1,0 +1,58 @@
+"""Parses the cells of the columns that --number and --boolean name.
+
+A number keeps its digits, because it never passes through a float. A cell with more than one
+possible meaning is refused.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+
+from kvnode.cli.exports.expiry import THOUSANDS
+from kvnode.cli.exports.json_values import Number
+
+_NUMBER = re.compile(r"([-+]?)(?=\.?[0-9])([0-9]*)(?:\.([0-9]*))?([eE][-+]?[0-9]+)?")
+_BOOLEANS = {
+    **dict.fromkeys(("true", "t", "yes", "y", "1"), True),
+    **dict.fromkeys(("false", "f", "no", "n", "0"), False),
+}
+
+
+def number(text: str, separator: str | None = None) -> Number:
+    """Return a decimal number as JSON writes it, so `+5` as `5` and `.50` as `0.50`.
+
+    Args:
+        text: The number, without spaces around it.
+        separator: The separator of the table that has the number, if any.
+
+    Raises:
+        ValueError: The text is no number, is ambiguous, or is too large for a float.
+    """
+    if not (found := _NUMBER.fullmatch(text)):
+        raise ValueError(
+            "is not a number: write it like -1234.5, with a decimal point and without thousands "
+            "separators or units, or leave the cell empty for null"
+        )
+    sign, whole, fraction, exponent = found.groups("")
+    if len(whole) > 1 and whole[0] == "0":
+        raise ValueError("would lose its leading zeros: omit --number to store a code as text")
+    # Spreadsheets separate cells with semicolons in the locales that write 1.234 for 1234.
+    if separator == ";" and THOUSANDS.fullmatch(text.lstrip("+-")):
+        raise ValueError(
+            "is ambiguous in a table with semicolons: save it without thousands separators, or, "
+            "if the period is a decimal point, with commas or tabs between the cells"
+        )
+    if math.isinf(float(text)):
+        raise ValueError("is too large for programs that read JSON: omit --number to store text")
+    return Number(f"{sign.strip('+')}{whole or 0}{'.' if fraction else ''}{fraction}{exponent}")
+
+
+def boolean(text: str) -> bool:
+    """Parse a boolean as spreadsheets and databases write it. Raises ValueError."""
+    if (value := _BOOLEANS.get(text.lower())) is None:
+        raise ValueError(
+            f"is not a boolean: write one of {', '.join(_BOOLEANS)}, "
+            "or leave the cell empty for null"
+        )
+    return value
