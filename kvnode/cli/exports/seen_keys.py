@@ -48,19 +48,21 @@ class DistinctKeys:
     """
 
     def __init__(self, options: Options) -> None:
-        self._options, self._keys, self._contents = options, SeenKeys(), SeenKeys()
+        self._options = options
+        self._buckets: defaultdict[bytes, bytearray] = defaultdict(bytearray)
+        """As in `SeenKeys`, but 8 bytes that hash the row's contents follow each key's hash."""
 
     def check(self, row: Row, columns: Container[str]) -> None:
         """Raise BadRow if an earlier row has the same key, but another value, expiry or type."""
         if self._options.last_wins:
             return
         value = row.value if row.key_type in (None, KeyType.HYPERLOGLOG) else b""
-        content = b"%d:%b%d,%r,%r,%b" % (
-            len(row.key), row.key, row.expires_ms, row.ttl_s, row.key_type, value
-        )  # fmt: skip
-        if self._contents.add(row.collection, content) and not self._keys.add(
-            row.collection, row.key
-        ):
+        contents = hash((value, row.expires_ms, row.ttl_s, row.key_type)).to_bytes(8, signed=True)
+        bucket, rest = _hashed(row.collection, row.key)
+        entries = self._buckets[bucket]
+        if rest not in entries:
+            entries += rest + contents
+        elif rest + contents not in entries:
             raise BadRow(
                 f"an earlier row also has the key '{printable(row.key[:40])}', and would be lost. "
                 f"To store the last row of each key, pass --last-wins. {self._advice(columns)}"
