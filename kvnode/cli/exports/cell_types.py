@@ -10,7 +10,7 @@ import math
 import re
 
 from kvnode.cli.exports.expiry import THOUSANDS
-from kvnode.cli.exports.json_values import Number
+from kvproto.text.exact_json import Number
 
 _NUMBER = re.compile(r"([-+]?)(?=\.?[0-9])([0-9]*)(?:\.([0-9]*))?([eE][-+]?[0-9]+)?")
 _BOOLEANS = {

@@ -20,7 +20,7 @@ from functools import partial
 from itertools import count, filterfalse
 from typing import Any
 
-from kvnode.cli.exports import cell_types, expiry, json_values, mongodb
+from kvnode.cli.exports import cell_types, expiry, mongodb
 from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import (
     BASE64,
@@ -39,6 +39,7 @@ from kvnode.cli.exports.rows import (
 )
 from kvnode.core.constants import KEY_BYTES_MAX
 from kvnode.core.typed_keys import KeyType
+from kvproto.text import exact_json
 from kvproto.text.formatting import listed, printable
 
 Record = Mapping[str, Any]
@@ -315,7 +316,7 @@ class Columns:
             raise _ambiguous_expiry(self._name(role))
         try:
             if role == TTL:
-                is_number = isinstance(self._cell(record, TTL), json_values.Number)
+                is_number = isinstance(self._cell(record, TTL), exact_json.Number)
                 return 0, expiry.parse_ttl(text, is_json_number=is_number)
             return expiry.parse_time(text, self._options.time_zone, self._notes), 0.0
         except ValueError as error:
@@ -341,7 +342,7 @@ def _ambiguous_expiry(name: str) -> BadRow:
 
 
 def _text(cell: Any) -> str:
-    return cell if isinstance(cell, str) else json_values.encode(cell)
+    return cell if isinstance(cell, str) else exact_json.encode(cell)
 
 
 def _utf8(cell: Any, role: str) -> bytes:

@@ -15,12 +15,13 @@ from typing import Any
 
 from kvnode.cli.errors import UsageError
 from kvnode.cli.exports.columns import Columns, missing_column
-from kvnode.cli.exports.json_values import Number, decode_at, encode, quoted
+from kvnode.cli.exports.json_values import decode_at
 from kvnode.cli.exports.mongodb import ID_FIELD
 from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import KEY, VALUE, BadLine, BadRow, Row, fields_of
 from kvnode.cli.exports.seen_keys import DistinctKeys
 from kvnode.cli.exports.source import LINE_MAX
+from kvproto.text.exact_json import Number, encode, quoted
 
 _NOISE = re.compile(r"[\x00-\x08\x0e-\x1f]")
 """Control characters that indicate binary data. JSON would need six bytes for each."""

@@ -1,7 +1,4 @@
-"""Decodes and encodes JSON values without changing their numbers.
-
-A float would turn 1.10 into 1.1 and round a long id, so numbers stay the text that the file has.
-"""
+"""Decodes the JSON of an import file strictly, and keeps each number as its text."""
 
 from __future__ import annotations
 
@@ -10,9 +7,7 @@ from collections import Counter
 from typing import Any
 
 from kvnode.cli.exports.rows import BadRow
-from kvproto.text.exact_json import Number as Number
-from kvproto.text.exact_json import encode as encode
-from kvproto.text.exact_json import quoted as quoted
+from kvproto.text.exact_json import Number
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from kvnode.cli.exports import cell_types
-from kvnode.cli.exports.json_values import Number
+from kvproto.text.exact_json import Number
 
 ID_FIELD = "_id"
 _NUMBERS = ("$numberInt", "$numberLong", "$numberDouble", "$numberDecimal")
