@@ -16,6 +16,7 @@ from kvnode.cli.data import commands as data
 from kvnode.cli.exports import commands as exports
 from kvnode.cli.load import commands as load
 from kvnode.cli.repair import commands as repair
+from kvnode.cli.tables import commands as tables
 
 
 def _completion(parser: Parser) -> None:
@@ -24,7 +25,7 @@ def _completion(parser: Parser) -> None:
 
 COMMANDS: dict[str, Command] = {
     name: command
-    for package in (cluster, data, exports, backup, changes, repair, access, load)
+    for package in (cluster, data, tables, exports, backup, changes, repair, access, load)
     for name, command in package.COMMANDS.items()
 } | {
     "demo": Command("Show the design at work on a temporary cluster.", "demo:demo", lambda _: None),
@@ -38,6 +39,7 @@ GROUPS: dict[str, tuple[str, ...]] = {
         "get", "put", "delete", "incr", "next", "touch", "ttl", "keys", "count", "collections",
         "range", "watch",
     ),
+    "Work with tables": ("table list", "table find", "table build"),
     "Import, export and back up": (
         "import", "export", "load", "save", "verify", "backup", "restore",
     ),

@@ -23,7 +23,7 @@ _ABOUT = "kvnode: a leaderless, replicated key-value store"
 _READ_ONLY = (
     "collections", "completion", "conflicts", "count", "get", "hints", "inspect", "keys",
     "keyspace list", "plan", "range", "ring", "status", "ttl", "user list", "verify",
-    "why-not-reaped", "logs",
+    "why-not-reaped", "logs", "table find", "table list",
 )  # fmt: skip
 _LEAVE_CLUSTER_UNCHANGED = (*_READ_ONLY, "backup", "export", "save", "wait-converged", "watch")
 _SET_OWN_OUTCOME = (

@@ -6,6 +6,7 @@ the records, and sends them in an order that is safe to interrupt at any point:
 - A typed key's header is sent before its members, and again after them to complete the key.
 - A large value's manifest is sent after its parts. Parts are also sent for a manifest that still
   exists, because they live on other nodes and can be lost without it.
+- A table's declarations are sent before its records, which `missing_records` indexes.
 """
 
 from __future__ import annotations
@@ -27,13 +28,16 @@ from kvnode.cli.backup.batches import requests_of, send_all, within_limit
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot
 from kvnode.cli.backup.large_values import manifest_of
 from kvnode.cli.backup.losses import end_losses
+from kvnode.cli.backup.missing_records import LiveTables, selected
 from kvnode.cli.backup.segments import is_key, is_member, keys_of
+from kvnode.cli.backup.tables import is_table_data, saved_tables
 from kvnode.cli.cluster import config_file, target
 from kvnode.cli.cluster.generations import GenerationGuard
 from kvnode.cli.errors import FAILED, CommandError, describe_error
 from kvnode.cli.progress import Lines, Progress, progress
 from kvnode.cli.repair.losses import losses_of, statuses_of
 from kvnode.cli.repair.missed_writes import wait_for_replicas
+from kvnode.cli.tables.outcome import IndexOutcome
 from kvnode.core.typed_keys import MEMBER_MARK, SCORE_BOUNDS
 from kvnode.core.versions.saved import is_saved_header, packed, saved_contents
 from kvproto import kv_pb2
@@ -57,6 +61,7 @@ class MissingCounts:
     """Whether the cluster still reports a loss, which this backup cannot end."""
     has_begun: bool = False
     """Whether the cluster may have been changed."""
+    indexes: IndexOutcome = field(default_factory=IndexOutcome)
 
 
 def restore_missing(
@@ -92,6 +97,7 @@ def restore_missing(
         print(f"would restore {keys}: {others}", file=sys.stderr)
     else:
         print(f"restored {keys} in {terminal.seconds(time.monotonic() - began)}: {others}")
+    counts.indexes.report()
     if counts.incomplete:
         values = terminal.count(counts.incomplete, "large value")
         raise CommandError(f"the backup lacks chunks of {values}: try an earlier --snapshot")
@@ -120,7 +126,8 @@ async def _restore_keyspaces(
             raise CommandError("the replicas have not caught up, so existing keys may seem missing")
         counts.has_begun = not arguments.dry_run
         statuses = await asyncio.to_thread(statuses_of, db.topology)
-        total = sum(each.keys for each, _ in spaces)
+        total, prefix = sum(each.keys for each, _ in spaces), arguments.prefix or b""
+        all_tables: list[LiveTables] = []
         with (
             nullcontext(Lines("checked", total, noun="keys"))  # A bar would capture the list.
             if arguments.dry_run
@@ -132,16 +139,23 @@ async def _restore_keyspaces(
                     await asyncio.to_thread(config_file.update, arguments)
                 guard.add(name)
                 store = db.keyspace(name).stored() if name in db.topology.keyspaces else None
-                restorer = _KeyspaceRestorer(folder, space, name, store, options, counts)
-                await restorer.run(arguments.prefix or b"", shown)
-                if losses_of(statuses, [name]):
+                has_loss, tables = bool(losses_of(statuses, [name])), None
+                if not arguments.dry_run:
+                    tables = LiveTables(db.keyspace(name), prefix, counts.indexes, has_loss)
+                    all_tables.append(tables)
+                restorer = _KeyspaceRestorer(folder, space, name, store, options, counts, tables)
+                await restorer.run(prefix, shown)
+                if has_loss:
                     await restorer.restore_lost_members()
-        if not (arguments.dry_run or arguments.prefix or counts.incomplete):
+        ends_losses = not (arguments.dry_run or arguments.prefix or counts.incomplete)
+        if ends_losses := ends_losses and not any(each.error for each in all_tables):
             names = [name for _, name in spaces]
             for store in (db.keyspace(name).stored() for name in names):
                 if await store.get(RESTORE_MARKER_KEY):  # This has completed an earlier restore.
                     await store.delete(RESTORE_MARKER_KEY)
             counts.has_loss = not await end_losses(db.topology, statuses, names, snapshot)
+        for each in all_tables:
+            await each.finish(has_loss=each.has_loss and (counts.has_loss or not ends_losses))
 
 
 @dataclass
@@ -155,6 +169,8 @@ class _KeyspaceRestorer:
     """None in a dry run for a keyspace that does not exist."""
     options: kv_pb2.MissingKeys
     counts: MissingCounts
+    tables: LiveTables | None
+    """None in a dry run."""
     _kept_typed: set[bytes] = field(default_factory=set)
     """The typed keys that were not restored whole, because they have members."""
 
@@ -163,9 +179,17 @@ class _KeyspaceRestorer:
         large: dict[bytes, SavedRecord] = {}
         opened: dict[bytes, SavedRecord] = {}
         empty: dict[bytes, SavedRecord] = {}
+        saved = selected(await saved_tables(self.folder, self.space), prefix)
+        declarations = [each.incomplete for each in saved]
+        self._count(declarations, await self._send(declarations))
+        if self.tables is not None:
+            await self.tables.begin(saved)
         async for records in self._segments():
             values, headers = self._select(records, prefix, large)
-            self._count(values, await self._send(values))
+            if self.tables is None:
+                self._count(values, await self._send(values))
+            else:
+                self._count(values, await self.tables.restore(values, self._send))
             # A header outlives the key's last member, so it is offered only once a member follows.
             empty |= {each.key: each for each in headers}
             headers = [
@@ -213,6 +237,8 @@ class _KeyspaceRestorer:
             if not record.collection:
                 large.pop(record.key, None)  # A backup can end with the tombstone of a manifest.
             if not ((record.collection or record.key).startswith(prefix) and is_key(record)):
+                continue
+            if is_table_data(record):
                 continue
             if (live := self._live(record)) is None:
                 self.counts.expired += 1

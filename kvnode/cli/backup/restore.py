@@ -10,6 +10,8 @@ continue. Success is reported only after every write was acknowledged.
 
 The headers of typed keys are written after all other records. The cleanup job would take a header
 whose members are still missing for that of an emptied key, and would remove its expiry.
+
+The indexes of a table are incomplete from before its first record until `indexing` is done.
 """
 
 from __future__ import annotations
@@ -30,17 +32,20 @@ from kvnode.cli.backup import catalog, settings, users
 from kvnode.cli.backup.batches import BATCH_BYTES, requests_of, send_all, within_limit
 from kvnode.cli.backup.conflict_log import decode_conflict
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot
+from kvnode.cli.backup.indexing import RestoredTables
 from kvnode.cli.backup.losses import end_losses
 from kvnode.cli.backup.missing import restore_missing
 from kvnode.cli.backup.resume import ForeignData, ResumePoint, find_resume_point, rounds_of
-from kvnode.cli.backup.segments import count_keys, keys_of
+from kvnode.cli.backup.segments import count_keys, is_key, keys_of
+from kvnode.cli.backup.tables import is_table_data, saved_tables
 from kvnode.cli.backup.used_parts import is_unused_part, used_cards
 from kvnode.cli.backup.value_limit import check_value_limit
 from kvnode.cli.cluster import config_file, target
 from kvnode.cli.cluster.generations import GenerationGuard
 from kvnode.cli.errors import CommandError, UsageError, describe_error
-from kvnode.cli.progress import Progress, progress
+from kvnode.cli.progress import Lines, Progress, progress
 from kvnode.cli.repair.losses import statuses_of
+from kvnode.cli.tables.outcome import IndexOutcome
 from kvnode.core.versions.saved import (
     is_saved_header,
 )
@@ -87,16 +92,21 @@ def restore(arguments: Arguments) -> int:
         finally:
             if restorer.has_changed_keyspaces:
                 config_file.update(arguments)
+    _print_summary(restorer, snapshot, total, began)
+    restorer.indexes.report()
+    return 0
+
+
+def _print_summary(restorer: Restorer, snapshot: Snapshot, total: int, began: float) -> None:
     if total and restorer.was_complete:
         keys = terminal.count(total, "key")
         print(f"the restore of {snapshot.name} ({keys}) was already complete")
-        return 0
+        return
     took, done = terminal.seconds(time.monotonic() - began), terminal.count(restorer.keys, "key")
     resumed = f", {restorer.skipped:,} were already restored" if restorer.skipped else ""
     print(
         f"restored {done} of {snapshot.name} in {took}: {restorer.expired:,} had expired{resumed}"
     )
-    return 0
 
 
 def select_keyspaces(
@@ -137,7 +147,10 @@ async def _restore_snapshot(
         done = [
             await _resume_point(client, folder, space, name, cards[name]) for space, name in spaces
         ]
-        restorer.was_complete = all(point.has_all_values for point in done)
+        tables = {name: await saved_tables(folder, space) for space, name in spaces}
+        restorer.was_complete = all(point.has_all_values for point in done) and not any(
+            point.has_marker and point.tables for point in done
+        )
         restorer.has_begun = True
         statuses = await asyncio.to_thread(statuses_of, client.topology)
         names = {space.name: name for space, name in spaces}
@@ -150,12 +163,19 @@ async def _restore_snapshot(
                 )
                 guard.add(name)  # The keyspace may have been created just now.
                 store = client.keyspace(name).stored()
+                indexes = RestoredTables(client.keyspace(name), tables[name], restorer.indexes)
+                is_unfinished = point.has_marker or not point.has_all_values
                 async with settings.limit_lifted(client, name, keep=keep):
                     if not point.has_all_values:
                         await store.put(RESTORE_MARKER_KEY, b"unfinished")
+                    if is_unfinished:
+                        await indexes.declare(point.tables)
                     await restorer.keyspace(
                         space, store, shown, done=point.segments, cards=cards[name]
                     )
+                    if is_unfinished:
+                        await indexes.index(folder, space, Lines("indexed", 0, noun="records"))
+                await indexes.check()
             for name, lost in restorer.conflicts(snapshot, names):
                 await client.keyspace(name).stored().restore_conflicts(lost)
             for (_, name), point in zip(spaces, done, strict=True):
@@ -226,6 +246,7 @@ class Restorer:
         self.has_begun = False
         """Whether the cluster may have been changed."""
         self.has_changed_keyspaces = False
+        self.indexes = IndexOutcome()
         self.largest = 0
         """The size in bytes of the largest encoded record or conflict that has been sent."""
 
@@ -275,6 +296,9 @@ class Restorer:
             for position, key in records:
                 if is_saved_header(key.versions):
                     with_headers.add(position)
+                elif is_table_data(key):
+                    self.keys += is_key(key)  # It stands for what is computed in its place.
+                    shown.file_done(is_key(key))
                 elif not is_unused_part(key, cards):
                     yield key
 

@@ -18,6 +18,8 @@ skipped only if a later round was begun.
 The cleanup job changes the records of typed keys after they are restored. It gives members a header
 if they have none yet, and replaces an expired key by tombstones. Such a record is accepted if none
 of its writes is newer than the snapshot's key, including its expiry.
+
+The entries and declarations of tables are not restored as they were saved, and are not compared.
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ from typing import NamedTuple
 from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace
 from kvnode.cli.backup.segments import count_keys, is_member, keys_of, packed
+from kvnode.cli.backup.tables import is_derived_record, is_table_data, saved_table
 from kvnode.cli.backup.used_parts import is_unused_part
 from kvnode.cli.errors import CommandError
 from kvnode.core.versions.saved import (
@@ -85,6 +88,8 @@ class ResumePoint(NamedTuple):
     has_values: bool = False
     """Whether the target has any unexpired value."""
     has_marker: bool = False
+    tables: frozenset[str] = frozenset()
+    """The tables whose declarations the target has."""
 
 
 async def find_resume_point(
@@ -123,7 +128,13 @@ async def find_resume_point(
                         has_values = has_values or (not is_part_key(key.key) and _is_live(key))
                     key = await anext(present, None)
                 segments = index.complete_segments()
-                return ResumePoint(segments, index.has_all_values(), has_values, has_marker)
+                return ResumePoint(
+                    segments,
+                    index.has_all_values(),
+                    has_values,
+                    has_marker,
+                    frozenset(index.tables),
+                )
         except sqlite3.OperationalError as error:
             raise CommandError(f"cannot write a temporary file (see TMPDIR): {error}") from error
 
@@ -135,6 +146,9 @@ class _VersionIndex:
         self._database = database
         self._keys: list[int] = []
         """The number of keys in each segment."""
+        self._saved_tables: set[str] = set()
+        self.tables: set[str] = set()
+        """The tables that were found in the target keyspace."""
         database.execute(
             "CREATE TABLE versions (id BLOB, content BLOB, expires_s REAL, is_deleted INTEGER,"
             " segment INTEGER, is_present INTEGER DEFAULT 0, PRIMARY KEY (id, content))"
@@ -147,6 +161,9 @@ class _VersionIndex:
 
     def add_segment(self, data: bytes, cards: Container[bytes] | None) -> None:
         keys, segment = list(keys_of(data)), len(self._keys)
+        self._keys.append(count_keys(key for key in keys if not is_saved_header(key.versions)))
+        self._saved_tables.update(each.name for each in map(saved_table, keys) if each)
+        keys = [key for key in keys if not is_table_data(key)]
         rows = (
             (identity, _content(one), _expires_s(key, one, cards), one.is_deleted, segment)
             for key in keys
@@ -160,13 +177,15 @@ class _VersionIndex:
             " SET newest_ms = max(newest_ms, excluded.newest_ms)",
             (_typed_row(key) for key in keys if is_saved_typed(key.versions) or is_member(key)),
         )
-        self._keys.append(count_keys(key for key in keys if not is_saved_header(key.versions)))
 
     def mark_present(self, key: SavedRecord) -> None:
         """Mark a record found in the target keyspace as already restored. Raises ForeignData if it
         is not from the backup.
         """
-        if self._is_work_of_cleanup(key):
+        if (table := saved_table(key)) and table.name in self._saved_tables:
+            self.tables.add(table.name)
+            return
+        if is_derived_record(key) or self._is_work_of_cleanup(key):
             return
         for identity, one in _versions(key):
             marked = self._database.execute(
@@ -215,6 +234,8 @@ class _VersionIndex:
         return {at: self._keys[at] for each in rounds[:last] for at in each if at not in incomplete}
 
     def has_all_values(self) -> bool:
+        if self._saved_tables - self.tables:
+            return False
         # Ignore missing tombstones: the nodes may have purged them since they were restored.
         if self._segments_with(f"{_MISSING} AND NOT is_deleted", time.time()):
             return False

@@ -22,6 +22,7 @@ from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.common_flags import DefaultText
 from kvnode.cli.errors import CONDITION_FAILED, UNCERTAIN, CommandError, UsageError
+from kvnode.cli.tables import single_keys
 
 Keys = kvclient.Keyspace | kvclient.Collection
 
@@ -102,7 +103,7 @@ def _given(options: Mapping[str, bool]) -> list[str]:
 def put(keys: Keys, arguments: Arguments, value: bytes, condition: Condition) -> None:
     """Store a value if the condition holds, and print its version."""
     with _reporting_failure(arguments):
-        version = keys.put_if(
+        version = single_keys.write(arguments, value, _holds(arguments, condition)) or keys.put_if(
             arguments.key, value, absent=arguments.if_absent, ttl=arguments.ttl, **condition
         )
     interrupts.set_outcome(f"the value was stored as version {version}")
@@ -112,9 +113,22 @@ def put(keys: Keys, arguments: Arguments, value: bytes, condition: Condition) ->
 def delete(keys: Keys, arguments: Arguments, condition: Condition) -> None:
     """Delete a key if the condition holds, and print the version of the deletion."""
     with _reporting_failure(arguments):
-        version = keys.delete_if(arguments.key, **condition)
+        version = single_keys.write(
+            arguments, None, _holds(arguments, condition)
+        ) or keys.delete_if(arguments.key, **condition)
     interrupts.set_outcome("the key was deleted")
     _show_version(arguments, "deleted", version)
+
+
+def _holds(arguments: Arguments, condition: Condition) -> Callable[[int, bytes | None], bool]:
+    """Return the condition as a test of a key's version and value, for a write through a table."""
+
+    def holds(version: int, value: bytes | None) -> bool:
+        if arguments.if_absent or value is None:
+            return bool(arguments.if_absent) and value is None
+        return condition["version"] in (None, version) and condition["equals"] in (None, value)
+
+    return holds
 
 
 def get_latest(keys: Keys, arguments: Arguments) -> bool:

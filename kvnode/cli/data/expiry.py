@@ -15,6 +15,7 @@ from kvnode.cli import terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.data.requests import expect_write, opened
 from kvnode.cli.errors import FAILED, UsageError
+from kvnode.cli.tables import single_keys
 from kvproto.text.formatting import printable
 
 
@@ -23,9 +24,10 @@ def touch(arguments: Arguments) -> int:
     with opened(arguments) as keys:
         expect_write("the new TTL")
         try:
-            is_found = keys.touch(
-                arguments.key, ttl=arguments.ttl, w=arguments.w, timeout=arguments.timeout
-            )
+            if (is_found := single_keys.touch(arguments)) is None:
+                is_found = keys.touch(
+                    arguments.key, ttl=arguments.ttl, w=arguments.w, timeout=arguments.timeout
+                )
         except NoDefaultTTL:
             raise UsageError(
                 f"keyspace {keys.name!r} has no default TTL: pass --ttl SECONDS, or --ttl never"

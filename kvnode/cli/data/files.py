@@ -9,6 +9,7 @@ Invariants:
 - A file that changes while it is read counts as failed, and is not partly stored.
 - If a file fails or is interrupted before its manifest is sent, its parts are deleted again.
 - Every file is counted exactly once.
+- A record of a table is written through that table, and never in parts.
 - If the cluster becomes unreachable, the command gives up early instead of timing out on every
   file.
 """
@@ -25,13 +26,17 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
 import kvclient
+from kvclient._api.tables.stored_table import is_record
 from kvclient._base.ttl import TTL
+from kvclient.bounds import VALUE_BYTES
 from kvnode.cli import admin_rpc, interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.data.walk import Changed, File, Found, Reader, walk
 from kvnode.cli.errors import FAILED
 from kvnode.cli.progress import Progress, progress
+from kvnode.cli.tables.outcome import IndexOutcome
+from kvnode.cli.tables.writer import TableWriter
 from kvnode.core.settings import Limits
 from kvnode.runtime.uploads import manifest_of
 from kvproto.formats.parts import PART_BYTES, BadManifest, Card, Manifest, digest, split, whole
@@ -42,6 +47,8 @@ SHOWN_MAX = 20
 GIVE_UP_AFTER = 100
 """The command stops after this many consecutive failures."""
 _SLOW_WRITE_S = CONCURRENCY_WINDOW_MS / 1_000
+_LARGE_RECORDS = 4
+"""The number of large values under the prefix of a table that are in memory at once."""
 _DISCARD_S = 5.0
 """The longest time for deleting an upload's parts after an interrupt or a failed request."""
 
@@ -104,14 +111,15 @@ def _work(
 ) -> int:
     found = walk(arguments.folder, arguments.prefix)
     addresses = target.reachable(arguments)
-    began = time.monotonic()
+    began, indexes = time.monotonic(), IndexOutcome()
     with progress(verb, files=len(found.files), size=found.size) as shown:
-        tally = asyncio.run(_process_files(arguments, addresses, kind, found, shown))
+        tally = asyncio.run(_process_files(arguments, addresses, kind, found, shown, indexes))
     report(tally, problems)
     outcome = ", ".join(f"{tally.count(problem):,} {problem}" for problem in problems)
     done = f"{terminal.count(tally.files, 'file')}, {terminal.size(tally.size)}"
     took = terminal.seconds(time.monotonic() - began)
     print(f"{verb} {done} in {took}: {outcome}{_skipped(found)}")
+    indexes.report()
     return FAILED if any(map(tally.count, problems)) else 0
 
 
@@ -121,6 +129,7 @@ async def _process_files(
     kind: type[FileProcessor],
     found: Found,
     shown: Progress,
+    indexes: IndexOutcome,
 ) -> Tally:
     async with kvclient.AsyncClient(
         addresses,
@@ -131,9 +140,19 @@ async def _process_files(
         target.check_cluster(client.topology.cluster_id, arguments)
         keyspace = client.keyspace(arguments.keyspace)
         value_bytes = await value_limit(addresses)
-        work = kind(keyspace.stored(), jobs=arguments.jobs, shown=shown, value_bytes=value_bytes)
+        tables = TableWriter(keyspace, indexes, timeout_s=arguments.timeout)
+        work = kind(
+            keyspace.stored(),
+            jobs=arguments.jobs,
+            shown=shown,
+            value_bytes=value_bytes,
+            tables=tables,
+        )
         interrupts.set_outcome(lambda: work.describe_progress(len(found.files)))
-        return await work.run(found)
+        tally = await work.run(found)
+        if tally.files:
+            await tables.finish()
+        return tally
 
 
 async def value_limit(addresses: tuple[str, ...]) -> int:
@@ -161,17 +180,24 @@ class FileProcessor(ABC):
     """Processes files concurrently. A subclass defines what is done with each file."""
 
     def __init__(
-        self, store: Store, *, jobs: int, shown: Progress, value_bytes: int = PART_BYTES
+        self,
+        store: Store,
+        *,
+        jobs: int,
+        shown: Progress,
+        value_bytes: int = PART_BYTES,
+        tables: TableWriter | None = None,
     ) -> None:
         """Use at most `jobs` concurrent requests to `store`, and values of at most `value_bytes`
-        bytes.
+        bytes. `tables` takes the writes of records.
         """
-        self.store = store
+        self.store, self._tables = store, tables
         self._value_bytes = value_bytes
         self._part_bytes = min(PART_BYTES, value_bytes)
         self.tally = Tally()
         self._jobs = jobs
         self._slots = asyncio.Semaphore(jobs)
+        self._large_record = asyncio.Semaphore(_LARGE_RECORDS)
         self._shown = shown
 
     async def run(self, found: Found) -> Tally:
@@ -298,16 +324,16 @@ class Loader(FileProcessor):
         data = await asyncio.to_thread(_read, file)
         if not self._fits(data):
             return False
-        await self.store.put(file.key, whole(data))
+        await self.put(file.key, data)
         self.moved(len(data))
         return True
 
     async def put(self, key: bytes, value: bytes, ttl: TTL = None) -> None:
         """Store an in-memory value, split into chunks if it is too large for one record."""
-        if self._fits(value):
-            await self.store.put(key, whole(value), ttl=ttl)
-        else:
+        if not self._fits(value):
             await self.in_parts(key, _MemorySource(value), ttl)
+        elif self._tables is None or not await self._tables.put(key, value, ttl):
+            await self.store.put(key, whole(value), ttl=ttl)
 
     def _fits(self, value: bytes) -> bool:
         return len(value) <= self._part_bytes and len(whole(value)) <= self._value_bytes
@@ -316,6 +342,8 @@ class Loader(FileProcessor):
         """Store a large value as chunks plus a manifest. `ttl` applies to the manifest; the chunks
         never expire.
         """
+        if await self._put_large_record(key, source, ttl):
+            return
         manifest = await asyncio.to_thread(_compute_manifest, source, self._part_bytes)
         sent: list[bytes] = []
 
@@ -345,6 +373,21 @@ class Loader(FileProcessor):
         # and nodes have removed its parts.
         if time.monotonic() - began > _SLOW_WRITE_S and await self._is_gone(sent[0]):
             await self.in_parts(key, source, ttl)
+
+    async def _put_large_record(self, key: bytes, source: Source, ttl: TTL) -> bool:
+        """Store a value through its table if it is a record, and return whether it is."""
+        if self._tables is None or not await self._tables.has_table(key):
+            return False
+        if source.size <= VALUE_BYTES:  # No query can read a larger value.
+            async with self._large_record:
+                value = await asyncio.to_thread(source.read, 0, source.size)
+                source.check()
+                if is_record(value):
+                    await self._tables.put(key, value, ttl)
+                    self.moved(len(value))
+                    return True
+        await self._tables.make_ordinary(key)
+        return False
 
     async def _discard(self, parts: list[bytes], timeout_s: float | None) -> None:
         """Try to delete parts. Their card stays, so that nodes remove any others after a day."""

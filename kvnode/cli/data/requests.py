@@ -25,6 +25,7 @@ from kvnode.cli.cluster import target
 from kvnode.cli.data import conditional, members, notes
 from kvnode.cli.data.resolution import VOTES_NOTE, shown_outcomes, shown_rule
 from kvnode.cli.errors import CONDITION_FAILED, FAILED, CommandError, UsageError
+from kvnode.cli.tables import single_keys
 from kvnode.reports.sibling_outcomes import resolve_of
 from kvproto.text.formatting import printable
 from kvproto.text.habits import TTL_LIKE_TIMEOUT_S, looks_like_pattern
@@ -95,6 +96,10 @@ def put(arguments: Arguments) -> int:
         if condition is not None:
             conditional.put(keys, arguments, value, condition)
             return 0
+        if single_keys.write(arguments, value) is not None:
+            interrupts.set_outcome("the value was stored")
+            print(f"stored {terminal.size(len(value))}, and updated the indexes of its table")
+            return 0
         result = keys.put(arguments.key, value, ttl=arguments.ttl, w=arguments.w, timeout=timeout)
         interrupts.set_outcome("the value was stored")
     print(f"stored {terminal.size(len(value))} on {', '.join(sorted(result.acked_by))}")
@@ -113,9 +118,13 @@ def delete(arguments: Arguments) -> int:
         if condition is not None:
             conditional.delete(keys, arguments, condition)
             return 0
-        result = keys.delete(arguments.key, w=arguments.w, timeout=arguments.timeout)
+        if single_keys.write(arguments, None) is not None:
+            done = "deleted with its index entries"
+        else:
+            result = keys.delete(arguments.key, w=arguments.w, timeout=arguments.timeout)
+            done = f"deleted on {', '.join(sorted(result.acked_by))}"
         interrupts.set_outcome("the key was deleted")
-        print(f"deleted on {', '.join(sorted(result.acked_by))}, if it existed", flush=True)
+        print(f"{done}, if it existed", flush=True)
         if arguments.collection is None:
             notes.after_delete(cast("kvclient.Keyspace", keys), arguments)
     if looks_like_pattern(os.fsdecode(arguments.key)):

@@ -3,6 +3,9 @@
 A file is checked completely before anything is stored; from a pipe, the rows above a bad line are
 stored. Many rows are written at once, but the last row of a key always wins. Memory is bounded by
 the writes in flight, plus 8 bytes per key. However the import ends, it reports what was stored.
+
+Records are written through their tables (kvnode.cli.tables.writer). The export of a table also has
+its entries, which are skipped, and its declarations, whose indexes are added to the table's.
 """
 
 from __future__ import annotations
@@ -15,6 +18,12 @@ from dataclasses import dataclass, field, fields
 from typing import BinaryIO, Protocol
 
 import kvclient
+from kvclient._api.tables.stored_table import (
+    Declarations,
+    declarations_in,
+    declared_table,
+    is_derived,
+)
 from kvclient._base.ttl import TTL, exact_expiry
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
@@ -31,6 +40,8 @@ from kvnode.cli.exports.seen_keys import SeenKeys
 from kvnode.cli.exports.source import decode
 from kvnode.cli.exports.typed_writes import Commands, TypedWriter
 from kvnode.cli.progress import Progress, progress
+from kvnode.cli.tables.outcome import IndexOutcome
+from kvnode.cli.tables.writer import TableWriter
 
 _ROWS = 1_024
 _BYTES = 32 << 20
@@ -52,6 +63,7 @@ class ImportTally(Tally):
     only once.
     """
     notes: Notes = field(default_factory=Notes)
+    indexes: IndexOutcome = field(default_factory=IndexOutcome)
 
 
 def import_rows(arguments: Arguments) -> int:
@@ -83,20 +95,33 @@ def _rows(file: BinaryIO, arguments: Arguments, notes: Notes) -> Iterator[Row]:
     yield from rows_of(file, Options(**flags), notes)
 
 
+def _without_table_data(rows: Iterator[Row], copied: dict[str, Declarations]) -> Iterator[Row]:
+    """Yield the rows to store, and add the declarations of tables to `copied`."""
+    for row in rows:
+        if not row.collection:
+            yield row
+        elif (name := declared_table(row.collection, row.key)) and (
+            found := declarations_in(name, row.value)
+        ):
+            copied[name] = found
+        elif not is_derived(row.collection, row.key, row.value):
+            yield row
+
+
 def _import(file: BinaryIO, arguments: Arguments) -> int:
-    count = 0
+    count, copied = 0, dict[str, Declarations]()
     if file.seekable():
         start = file.tell()
         # Validate the whole file first, so that an invalid line raises BadLine before anything is
         # stored.
-        count = sum(1 for _ in _rows(file, arguments, Notes()))
+        count = sum(1 for _ in _without_table_data(_rows(file, arguments, Notes()), copied))
         file.seek(start)
     addresses = target.reachable(arguments)
     began = time.monotonic()
     tally = ImportTally()
     try:
         with progress("imported", files=count, noun="rows") as shown:
-            asyncio.run(_store_rows(arguments, addresses, file, tally, shown))
+            asyncio.run(_store_rows(arguments, addresses, file, copied, tally, shown))
     except BaseException as error:
         _print_problems(tally)
         # An interrupt prints the progress in its own message.
@@ -105,7 +130,9 @@ def _import(file: BinaryIO, arguments: Arguments) -> int:
         raise
     interrupts.set_outcome("the import had finished before the interrupt, so no work was cut short")
     _print_problems(tally)
-    return _print_summary(tally, began)
+    status = _print_summary(tally, began)
+    tally.indexes.report()
+    return status
 
 
 def _describe_progress(tally: ImportTally) -> str:
@@ -135,6 +162,7 @@ async def _store_rows(
     arguments: Arguments,
     addresses: tuple[str, ...],
     file: BinaryIO,
+    copied: dict[str, Declarations],
     tally: ImportTally,
     shown: Progress,
 ) -> None:
@@ -144,15 +172,25 @@ async def _store_rows(
         target.check_cluster(client.topology.cluster_id, arguments)
         keyspace = client.keyspace(arguments.keyspace)
         value_bytes = await value_limit(addresses)
-        loading = Loader(keyspace.stored(), jobs=_PARTS, shown=shown, value_bytes=value_bytes)
+        tables = TableWriter(keyspace, tally.indexes, timeout_s=arguments.timeout)
+        loading = Loader(
+            keyspace.stored(), jobs=_PARTS, shown=shown, value_bytes=value_bytes, tables=tables
+        )
         settings = client.topology.keyspaces.get(arguments.keyspace)
         # An unknown keyspace is reported by the first write.
         default_ms = settings.ttl_ms if settings else 0
         importing = Importer(keyspace, loading, tally, shown, timeout_s=arguments.timeout)
         interrupts.set_outcome(lambda: _describe_progress(tally))
-        with abandonable(file) as source:
-            rows = _rows(source, arguments, tally.notes)
-            await importing.run(with_ttl(rows, arguments.ttl, default_ms, tally.notes))
+        await tables.declare(copied, is_first=True)
+        try:
+            with abandonable(file) as source:
+                rows = _without_table_data(_rows(source, arguments, tally.notes), copied)
+                await importing.run(with_ttl(rows, arguments.ttl, default_ms, tally.notes))
+        except BadLine:
+            await tables.finish()  # The rows above the line stay.
+            raise
+        await tables.declare(copied, is_first=False)  # A pipe's are known only now.
+        await tables.finish()
 
 
 def with_ttl(

@@ -19,6 +19,8 @@ from kvnode.cli.exports.from_redis.copying import Copier, Destination, Tally
 from kvnode.cli.exports.from_redis.urls import Server, parse_url
 from kvnode.cli.exports.options import Options
 from kvnode.cli.progress import Progress, progress
+from kvnode.cli.tables.outcome import IndexOutcome
+from kvnode.cli.tables.writer import TableWriter
 
 _PARTS = 16
 """The most parts of large values that are written concurrently."""
@@ -32,10 +34,10 @@ def import_redis(arguments: Arguments) -> int:
             raise UsageError(f"--{option.name.replace('_', '-')} applies to files, not to Redis")
     addresses = target.reachable(arguments)
     count = asyncio.run(_check_server(server, arguments.timeout))
-    began, tally = time.monotonic(), Tally()
+    began, tally, indexes = time.monotonic(), Tally(), IndexOutcome()
     try:
         with progress("imported", files=count, noun="keys") as shown:
-            asyncio.run(_copy(arguments, addresses, server, tally, shown))
+            asyncio.run(_copy(arguments, addresses, server, tally, shown, indexes))
     except BaseException as error:
         if (tally.copied or tally.failed) and not interrupts.is_cause_of(error):
             print(_describe_progress(tally))
@@ -46,6 +48,7 @@ def import_redis(arguments: Arguments) -> int:
     summary += f", {tally.incomplete:,} incomplete" if tally.incomplete else ""
     summary += f", {tally.gone:,} had expired or were deleted meanwhile" if tally.gone else ""
     print(summary)
+    indexes.report()
     return FAILED if tally.failed or tally.incomplete else 0
 
 
@@ -81,7 +84,12 @@ async def _check_server(server: Server, timeout_s: float) -> int:
 
 
 async def _copy(
-    arguments: Arguments, addresses: tuple[str, ...], server: Server, tally: Tally, shown: Progress
+    arguments: Arguments,
+    addresses: tuple[str, ...],
+    server: Server,
+    tally: Tally,
+    shown: Progress,
+    indexes: IndexOutcome,
 ) -> None:
     async with kvclient.AsyncClient(
         addresses, timeout=arguments.timeout, session=False, **target.region_options(arguments)
@@ -91,10 +99,14 @@ async def _copy(
         if (settings := await keyspace.stored().settings()) is None:
             raise CommandError(f"keyspace {arguments.keyspace} does not exist")
         value_bytes = await value_limit(addresses)
-        loader = Loader(keyspace.stored(), jobs=_PARTS, shown=shown, value_bytes=value_bytes)
+        tables = TableWriter(keyspace, indexes, timeout_s=arguments.timeout)
+        loader = Loader(
+            keyspace.stored(), jobs=_PARTS, shown=shown, value_bytes=value_bytes, tables=tables
+        )
         destination = Destination(keyspace, loader, arguments.prefix, arguments.ttl)
         interrupts.set_outcome(lambda: _describe_progress(tally))
         await Copier(server, destination, tally, shown, timeout_s=arguments.timeout).run()
+        await tables.finish()
     if settings.ttl_ms and tally.got_default_ttl:
         _note(
             f"keys without an expiry got the keyspace's default TTL of {settings.ttl_ms // 1000:,} "

@@ -1,0 +1,1 @@
+"""The commands for tables, and what other commands need to maintain their indexes."""
