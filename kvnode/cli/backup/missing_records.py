@@ -23,7 +23,6 @@ from kvclient._api.tables.stored_table import (
     StoredTable,
     all_tables,
     are_tables,
-    complete_indexes,
     is_record,
     table_name,
 )
@@ -66,9 +65,8 @@ class LiveTables:
             self._due[each.name].update(each.complete_ids)
         try:
             for table in await self._new_tables():
-                await table.declarations()  # A build's wait counts from here.
                 if self.has_loss:
-                    self._due[table.name].update(await make_incomplete(table))
+                    self._due[table.name].update(await make_incomplete(table, has_loss=True))
         except kvclient.KVError as error:
             if not self.has_loss:
                 raise
@@ -139,15 +137,16 @@ class LiveTables:
             return
         if has_loss:
             self.outcome.failures += [
-                f"table {name!r} may have lost index entries, and cannot be queried: end the loss "
+                f"table {name!r} may have lost index entries: end the loss "
                 f"with `kvnode restore --missing` without --prefix or with `kvnode recover`, and "
                 f"then run `kvnode table build {name}`"
                 for name in self._tables
-                if self._due[name]
             ]
             return
         late, builds = await self._new_tables(), {}
         for name, table in self._tables.items():
+            if self.has_loss:
+                self._due[name].update(await make_incomplete(table, has_loss=False))
             indexes = (await table.declarations() or Declarations()).indexes
             ids = [x.id for x in indexes if x.id in self._due[name] and not x.is_complete]
             if indexes and (ids or table in late or self._is_whole(name)):

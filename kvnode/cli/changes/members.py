@@ -24,7 +24,7 @@ from kvnode.cli.changes.new_nodes import NewNodes
 from kvnode.cli.cluster import config_file, target
 from kvnode.cli.errors import CommandError, UsageError
 from kvnode.cli.repair.losses import accept_losses, statuses_of
-from kvnode.cli.tables.losses import before_accepting_losses
+from kvnode.cli.tables.losses import accepting_losses
 from kvnode.reports import ailments
 from kvproto import kv_pb2
 from kvproto.text.change_syntax import AND, parted, read_changes
@@ -81,8 +81,8 @@ def recover(arguments: Arguments) -> int:
             carry_out(parted(["recover", *arguments.changes]), client, arguments)
         elif not arguments.yes:
             confirmation.require(client.topology.name)
-        before_accepting_losses(arguments, losses)
-        accept_losses(client.topology, statuses, losses)
+        with accepting_losses(arguments, losses):
+            accept_losses(client.topology, statuses, losses)
     return 0
 
 

@@ -1,11 +1,16 @@
-"""Stops the queries of tables that may have lost index entries through disk damage."""
+"""Stops the queries of tables that may have lost index entries through disk damage.
+
+Declarations in a damaged range can be neither changed nor read by a query until the loss has ended.
+A command therefore marks the indexes both before and after it ends a loss.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import shlex
 import sys
-from collections.abc import Iterable
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 
 import kvclient
 from kvclient._api.tables.stored_table import (
@@ -18,28 +23,38 @@ from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 
 
-async def make_incomplete(table: StoredTable) -> list[str]:
+async def make_incomplete(table: StoredTable, *, has_loss: bool) -> list[str]:
     """Mark the complete indexes of a table as incomplete, and return their ids."""
-    ids = [each.id for each in complete_indexes(await table.declarations() or Declarations())]
-    await table.mark(ids, is_complete=False)
+    try:
+        ids = [each.id for each in complete_indexes(await table.declarations() or Declarations())]
+        await table.mark(ids, is_complete=False)
+    except kvclient.CorruptData:
+        if not has_loss:
+            raise
+        return []
     return ids
 
 
-def before_accepting_losses(arguments: Arguments, keyspaces: Iterable[str]) -> None:
-    """Make the indexes of some keyspaces incomplete, as lost entries are about to read as absent."""
+@contextmanager
+def accepting_losses(arguments: Arguments, keyspaces: Collection[str]) -> Iterator[None]:
+    """Make all indexes of some keyspaces incomplete, for a block that ends their losses."""
 
-    async def run(keyspace: str) -> None:
+    async def mark(*, has_loss: bool) -> None:
         async with kvclient.AsyncClient(
             target.reachable(arguments), session=False, **target.region_options(arguments)
         ) as client:
-            db = client.keyspace(keyspace)
-            for name in sorted(await all_tables(db)):
-                if await make_incomplete(StoredTable(db, name)):
-                    print(
-                        f"note: table {name!r} may have lost index entries, and cannot be queried "
-                        f"until `kvnode table build {name} --keyspace {shlex.quote(keyspace)}`",
-                        file=sys.stderr,
-                    )
+            for db in map(client.keyspace, keyspaces):
+                for name in sorted(await all_tables(db)):
+                    if await make_incomplete(StoredTable(db, name), has_loss=has_loss):
+                        print(
+                            f"note: table {name!r} may have lost index entries, and cannot be "
+                            f"queried until you run `kvnode table build {name} --keyspace "
+                            f"{shlex.quote(db.name)}`",
+                            file=sys.stderr,
+                        )
 
-    for keyspace in keyspaces:
-        asyncio.run(run(keyspace))
+    if keyspaces:
+        asyncio.run(mark(has_loss=True))
+    yield
+    if keyspaces:
+        asyncio.run(mark(has_loss=False))

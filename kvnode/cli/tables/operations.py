@@ -17,9 +17,7 @@ from kvclient._api.tables.stored_table import (
     StoredTable,
     all_tables,
     description,
-    is_shown,
     names_of,
-    needs_model,
 )
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
@@ -60,7 +58,7 @@ async def _described(arguments: Arguments) -> dict[str, list[dict[str, Any]]]:
     async with connected(arguments) as db:
         for name in sorted(await all_tables(db)) if arguments.table is None else [arguments.table]:
             _, declarations = await _existing(db, name)
-            tables[name] = [*map(description, filter(is_shown, declarations.indexes))]
+            tables[name] = [description(x) for x in declarations.indexes if not x.is_companion]
     return tables
 
 
@@ -134,9 +132,9 @@ async def _build(arguments: Arguments, outcome: IndexOutcome) -> kvclient.BuildP
         table, declarations = await _existing(db, arguments.table)
         incomplete = [each for each in declarations.indexes if not each.is_complete]
         with progress("checked", noun="records") as shown:
-            ids = [each.id for each in incomplete if not needs_model(each)]
+            ids = [each.id for each in incomplete if not each.needs_model]
             totals = await outcome.build(table, ids, shown)
-    if names := names_of([*filter(needs_model, incomplete)]):
+    if names := names_of([each for each in incomplete if each.needs_model]):
         outcome.failures.append(
             f"only the application's build_indexes() can complete {listed(names)}, because its "
             "model computes or changes the values"

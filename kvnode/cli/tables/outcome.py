@@ -13,7 +13,6 @@ from kvclient._api.tables.stored_table import (
     StoredTable,
     complete_indexes,
     names_of,
-    needs_model,
 )
 from kvnode.cli import terminal
 from kvnode.cli.errors import CommandError
@@ -71,8 +70,8 @@ class IndexOutcome:
 
     async def build_all(self, builds: Mapping[StoredTable, Collection[str]]) -> None:
         """Run `build` for several tables, which wait only once for their writers."""
-        for table in builds:
-            await table.declarations()  # A build's wait counts from here at the latest.
+        for table, ids in builds.items():
+            await table.announce_build(ids)
         waiting = iter(builds.items())
 
         async def work() -> None:
@@ -95,7 +94,7 @@ class IndexOutcome:
                 f"table {table.name!r} cannot be queried by {listed(names)} until the application "
                 "has called build_indexes()"
             )
-        names = names_of([*filter(needs_model, complete_indexes(declarations))])
+        names = names_of([each for each in complete_indexes(declarations) if each.needs_model])
         if names and has_new_values:
             self.notes.append(
                 f"the model of table {table.name!r} computes or changes the values of "

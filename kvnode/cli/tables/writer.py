@@ -19,7 +19,6 @@ from kvclient._api.tables.stored_table import (
     StoredTable,
     complete_indexes,
     is_record,
-    needs_model,
     table_name,
 )
 from kvclient._base.ttl import TTL
@@ -55,6 +54,8 @@ class TableWriter:
         self._written: set[str] = set()
         self._copied: dict[str, Declarations] = {}
         self._created: set[str] = set()
+        self._may_have_records = False
+        """Whether a value that was left to the caller would be a record in a table."""
 
     def _table(self, name: str) -> _BatchedTable:
         if name not in self._tables:
@@ -62,12 +63,18 @@ class TableWriter:
         return self._tables[name]
 
     async def has_table(self, key: bytes) -> bool:
-        """Return whether a key has the prefix of a table."""
-        return (name := table_name(key)) is not None and await self._finder.is_table(name)
+        """Return whether the key of a value in parts has the prefix of a table."""
+        if (name := table_name(key)) is None:
+            return False
+        self._may_have_records = True
+        return await self._finder.is_table(name)
 
     async def put(self, key: bytes, value: bytes, ttl: TTL) -> bool:
         """Store a value through its table. Return False if the caller must store it instead."""
-        if (name := table_name(key)) is None or not await self._finder.is_table(name):
+        if (name := table_name(key)) is None:
+            return False
+        if not await self._finder.is_table(name):
+            self._may_have_records = self._may_have_records or b"{" in value
             return False
         if not (is_record(value) or await self._holds_record(name, key)):
             return False
@@ -128,7 +135,7 @@ class TableWriter:
 
     async def finish(self) -> None:
         """Build the indexes that were added, and those of names that became tables meanwhile."""
-        late = await self._finder.late_tables()
+        late = await self._finder.late_tables() if self._may_have_records else set()
         builds = {}
         for name in sorted({*late, *self._copied}):
             ids = await self._added_indexes(name)
@@ -149,7 +156,7 @@ class TableWriter:
             each.id
             for each in stored.indexes
             if not each.is_complete and each.definition in wanted
-            if name in self._created or not needs_model(each)
+            if name in self._created or not each.needs_model
         ]
 
 

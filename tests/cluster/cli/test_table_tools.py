@@ -16,7 +16,6 @@ from datetime import UTC, datetime
 import pytest
 from pydantic import BaseModel, field_validator
 
-import kvclient
 from kvclient import Index, Right
 from kvclient.testing import Cluster
 from kvnode.cli.tables.finder import FEW_NAMES
@@ -212,9 +211,10 @@ def test_an_import_outlasts_the_death_of_a_node(tmp_path):
     file = written(tmp_path, json_lines("jobs", jobs(range(3_000))))
     with Cluster(3, links=False) as cluster, cluster.client(timeout=30) as db:
         db.table("jobs", indexes=INDEXES).put("j0", job(0))
-        program = tripwire.program(after=500, signal=signal.SIGKILL, pid=cluster.node("n2").pid)
+        program = tripwire.program(after=500, signal=signal.SIGKILL, pid=cluster.pid("n2"))
         words = [*program, "import", file, "--seeds", cluster.seeds]
         subprocess.run(words, env=environment(), check=True, timeout=200)
+        cluster.revive("n2")
         assert found(db.table("jobs", indexes=INDEXES)) == jobs(range(3_000))
 
 
@@ -421,7 +421,7 @@ def test_a_restore_of_a_backup_under_writes_resumes_after_a_kill_at_any_step(
     with writers(db, "jobs", range(600)):
         cli("backup", tmp_path)
     (saved,) = json.loads(run(nodes, "backup", tmp_path, "--list", "--json"))
-    keys = saved["keyspaces"][0]["keys"]
+    keys = saved["keyspaces"][db.name]
     copy = new_keyspace(client)
     restore = ("restore", tmp_path, "--keyspace", db.name, "--into", copy.name)
 
@@ -515,7 +515,7 @@ def test_restoring_a_whole_table_repairs_entries_that_were_lost_alone(
 
 @pytest.mark.long
 def test_missing_declarations_return_and_several_tables_share_one_wait(client, cli, db, tmp_path):
-    names = [f"t{number}" for number in range(12)]
+    names = [f"t{number}" for number in range(16)]
     for name in names:
         db.table(name, indexes=INDEXES).put_many(jobs(range(5)))
     cli("backup", tmp_path)
@@ -523,7 +523,7 @@ def test_missing_declarations_return_and_several_tables_share_one_wait(client, c
 
     cli("restore", tmp_path, "--missing", "--into", copy.name)
 
-    assert time.monotonic() - began < 14
+    assert time.monotonic() - began < 20
     for name in names:
         assert_exact(copy, name, 5)
 
@@ -544,7 +544,7 @@ def damage(cluster, pattern, content):
 @pytest.mark.parametrize("files", ["*.sst", "*.log"])
 def test_queries_are_right_or_refused_after_a_loss(tmp_path, files):
     rare = random.Random(1).randbytes(40).hex()
-    incomplete = {"state": False, "mail": False}
+    refusals = kvclient.IndexIncomplete, kvclient.CorruptData
     with Cluster(3, links=False) as cluster, cluster.client(timeout=30, session=False) as db:
         table = db.table("jobs", indexes=INDEXES)
         table.put_many(jobs(range(400)))
@@ -563,7 +563,8 @@ def test_queries_are_right_or_refused_after_a_loss(tmp_path, files):
             run(cluster, "recover", "--yes")
         else:
             run(cluster, "restore", tmp_path, "--missing", "--prefix", "jobs:", status=1)
-        assert states(cluster, db, "jobs") == incomplete
+        with cluster.client() as fresh, pytest.raises(refusals):
+            [*fresh.table("jobs", indexes=INDEXES).find(mail=rare)]
         run(cluster, "restore", tmp_path, "--missing")
 
         assert found(table) == dict(table.items())

@@ -6,8 +6,10 @@ tool maintains every declared index, and completes only those that it names.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import math
+import os
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
@@ -16,10 +18,9 @@ from decimal import Decimal
 from typing import NamedTuple
 
 from kvclient._api.tables.async_build import AsyncBuild, BuildWatch
-from kvclient._api.tables.async_catalog import AsyncCatalog
-from kvclient._api.tables.async_indexer import AsyncIndexer, Attempt
+from kvclient._api.tables.async_indexer import AsyncIndexer
 from kvclient._api.tables.async_query import AsyncQuery
-from kvclient._api.tables.async_store import AsyncScannedKeys, AsyncTableStore
+from kvclient._api.tables.async_store import AsyncScannedKeys, AsyncTableStore, require_success
 from kvclient._api.tables.async_writes import (
     BATCH_RECORDS as BATCH_RECORDS,
 )
@@ -28,6 +29,7 @@ from kvclient._api.tables.async_writes import (
     Replacement,
     write_batch,
 )
+from kvclient._api.tables.attempts import Attempt
 from kvclient._api.tables.declarations import Declarations as Declarations
 from kvclient._api.tables.declarations import StoredIndex as StoredIndex
 from kvclient._api.tables.definitions import Field, document_of
@@ -39,13 +41,15 @@ from kvclient._api.tables.entries import (
     entry_expiry,
     parse_entries,
 )
+from kvclient._api.tables.intents import parse_intents
 from kvclient._api.tables.layout import Layout, id_bytes
 from kvclient._api.tables.model_view import ModelView
+from kvclient._api.tables.own_indexes import OwnIndex
 from kvclient._api.tables.selection import Selection
 from kvclient._api.tables.sort_keys import Kind, parsed
 from kvclient._base.key_names import Entry
 from kvclient._base.ttl import TTL, exact_expiry
-from kvclient._calls import responses, validation
+from kvclient._calls import validation
 from kvclient._calls.formats import BYTES, decode_key
 from kvclient._calls.update_loop import DELETE
 from kvclient._routing.kinds import TOUCH
@@ -65,7 +69,6 @@ from kvclient.errors import (
 )
 from kvclient.results import BuildProgress, Row
 from kvproto.formats.timestamps import ms_of_hlc
-from kvproto.process.real_time import monotonic
 
 _NAME = r"([\w.-]{1,64}):"
 _KEY = re.compile(_NAME)
@@ -104,7 +107,11 @@ def is_derived(collection: bytes, key: bytes, value: bytes | None) -> bool:
         return False
     if found[3] is None:
         return bool(parse_entries([(collection, key)]))
-    return value is None or found[3] == "pending" or EntryList.decoded(value) is not None
+    if value is None:
+        return True
+    return bool(
+        EntryList.decoded(value) if found[3] == "entries" else parse_intents([(key, value)])
+    )
 
 
 def may_have_declarations(data: bytes) -> bool:
@@ -137,19 +144,9 @@ def complete_indexes(declarations: Declarations) -> list[StoredIndex]:
     return [each for each in declarations.indexes if each.is_complete]
 
 
-def needs_model(index: StoredIndex) -> bool:
-    """Return whether only the application can check that an index has its model's values."""
-    return bool(getattr(index, "needs_model", False))
-
-
-def is_shown(index: StoredIndex) -> bool:
-    """Return whether the application has named an index. The others are companions of those."""
-    return index.definition.name.isidentifier()
-
-
 def names_of(indexes: Collection[StoredIndex]) -> list[str]:
-    """Return the distinct names of those indexes that are shown."""
-    return [*dict.fromkeys(each.definition.name for each in indexes if is_shown(each))]
+    """Return the distinct names of some indexes, without those of companions."""
+    return [*dict.fromkeys(each.definition.name for each in indexes if not each.is_companion)]
 
 
 def description(index: StoredIndex) -> dict[str, str | bool | None]:
@@ -163,7 +160,7 @@ def description(index: StoredIndex) -> dict[str, str | bool | None]:
         "order": order and order.path,
         "order_type": order and order.kind.name.lower(),
         "complete": index.is_complete,
-        "needs_model": needs_model(index),
+        "needs_model": index.needs_model,
     }
 
 
@@ -238,19 +235,40 @@ class Query:
     reverse: bool = False
 
 
-class _Catalog(AsyncCatalog):
-    """A catalog whose builds wait only for the rest of the time since an index was first seen."""
+class _Announcement(NamedTuple):
+    """The name of the build of each index by its id, and the wait for the writers to know them."""
 
-    def __init__(self, store: AsyncTableStore) -> None:
-        super().__init__(store, [])
-        self.seen_at: dict[str, float] = {}
-        self.targets: Collection[str] = ()
+    builds: dict[str, str]
+    wait: asyncio.Future[None]
 
-    async def stored(self, until: float | None) -> Declarations | None:
-        found = await super().stored(until)
-        for each in found.ids if found else ():
-            self.seen_at.setdefault(each, monotonic())
-        return found
+
+class _Build(AsyncBuild):
+    """A build that completes the given indexes, and may have been announced earlier."""
+
+    def __init__(
+        self,
+        indexer: AsyncIndexer,
+        ids: Collection[str] = (),
+        watch: BuildWatch | None = None,
+        announced: _Announcement | None = None,
+    ) -> None:
+        super().__init__(indexer, watch)
+        self._ids, self._announced = ids, announced
+
+    def _is_target(self, index: StoredIndex) -> bool:
+        return index.is_complete or index.id in self._ids
+
+    async def _begin(self, builds: dict[str, str]) -> dict[str, str]:
+        if self._announced is None or self._announced.builds != builds:
+            return await super()._begin(builds)
+        await self._announced.wait
+        return builds
+
+    async def repair(self, keys: Sequence[bytes]) -> dict[str | bytes, KVError]:
+        """Index only these records, and return the unfit ones by id."""
+        self._targets = [each.id for each in complete_indexes(await self._catalog.current(None))]
+        await self._index_records([Row(key, b"{}", 0) for key in keys])  # It reads the values.
+        return self._unfit
 
 
 class StoredTable:
@@ -259,8 +277,9 @@ class StoredTable:
     def __init__(self, db: AsyncScannedKeys, name: str) -> None:
         self.name, self._db, self._layout = name, db, Layout(name)
         self._store = AsyncTableStore(db, self._layout)
-        self._catalog = _Catalog(self._store)
-        self._indexer = AsyncIndexer(self._store, self._catalog, ModelView(BYTES, [], False))
+        self._indexer = AsyncIndexer(self._store, ModelView(BYTES, []))
+        self._catalog = self._indexer.catalog
+        self._announced: _Announcement | None = None
 
     def _id(self, key: bytes) -> bytes:
         """Return the id in a key, or raise InvalidRequest."""
@@ -295,11 +314,13 @@ class StoredTable:
         is_empty = may_be_empty and old is None and not await self._catalog._has_records()  # noqa: SLF001
 
         def declared(old: Declarations | None) -> Declarations:
-            definitions = [each.definition for each in indexes]
-            return (old or Declarations()).adding(definitions, is_complete=is_empty and old is None)
+            return (old or Declarations()).adding(
+                [each.definition for each in indexes],
+                is_complete=is_empty and old is None,
+                needing_model=[each.definition for each in indexes if each.needs_model],
+            )
 
         await self._catalog._modify(declared)  # noqa: SLF001
-        await self.declarations()
 
     async def mark(self, ids: Collection[str], *, is_complete: bool) -> None:
         """Allow or forbid the queries of some indexes."""
@@ -324,23 +345,34 @@ class StoredTable:
     async def write(self, writes: Sequence[RecordWrite]) -> dict[bytes, KVError]:
         """Store and index values with distinct keys, and return the errors by key."""
         errors: dict[bytes, KVError] = {}
-        declarations, valid = await self._catalog.current(None), []
+        check, valid = await self._checker(), []
         for key, value, ttl in writes:
             try:
-                valid.append(Replacement(self._checked(declarations, key, value), value, ttl))
+                valid.append(Replacement(check(key, value), value, ttl))
             except InvalidRequest as error:
                 errors[key] = error
         failed = await write_batch(self._indexer, valid, None) if valid else {}
         return errors | {self._layout.record(x): error for x, error in failed.items()}
 
-    def _checked(self, declarations: Declarations, key: bytes, value: bytes | None) -> bytes:
-        """Return a record's id. Refuse the record as the latest version of the program would."""
-        record_id = self._id(key)
-        validation.value_bytes(value or b"")
-        latest = {each.definition.name: each for each in complete_indexes(declarations)}.values()
-        own = [each.definition for each in latest]
-        self._layout.slots(latest, record_id, value, is_strict=True, own=own)
-        return record_id
+    async def _checker(self) -> Callable[[bytes, bytes | None], bytes]:
+        """Return a function that gives the id of a key, or raises InvalidRequest for its value.
+
+        It checks the types as the latest version of the application would.
+        """
+        complete = complete_indexes(await self._catalog.current(None))
+        latest = [*{x.definition.name: x for x in complete if not x.is_companion}.values()]
+        model = ModelView(BYTES, [OwnIndex.of(each.definition) for each in latest])
+        indexer = AsyncIndexer(self._store, model)
+
+        def check(key: bytes, value: bytes | None) -> bytes:
+            record_id = self._id(key)
+            validation.value_bytes(value or b"")
+            if (document := document_of(value)) is not None:
+                for error in indexer.refusals(latest, record_id, document).values():
+                    raise error
+            return record_id
+
+        return check
 
     async def write_if(
         self, write: RecordWrite, holds: Callable[[int, bytes | None], bool] | None = None
@@ -350,7 +382,7 @@ class StoredTable:
         Raises:
             ConditionFailed: `holds` has returned False for the key's version and value.
         """
-        record_id = self._checked(await self._catalog.current(None), write.key, write.value)
+        record_id = (await self._checker())(write.key, write.value)
 
         def change(old: bytes | None) -> object:
             version = modification.state.version
@@ -396,23 +428,26 @@ class StoredTable:
                 attempts[key] = Attempt(self._id(key), RecordState(), value, ttl, False)
             except InvalidRequest as error:
                 unfit[key] = error
-        await self._indexer.stage([*attempts.values()], None)
+        indexer, store = self._indexer, self._store
+        await indexer.stage([*attempts.values()], None)
         errors = {key: each.error for key, each in attempts.items() if each.error is not None}
         if failures := [each for each in errors.values() if not isinstance(each, InvalidRequest)]:
-            await self._indexer.withdraw([*attempts.values()], None)
+            await indexer.cleanup.withdraw([*attempts.values()], None)
             raise failures[0]
         stored = await write([key for key in attempts if key not in errors])
+        for key in stored:
+            attempts[key].version = 1  # It is committed, in a version that is unknown.
+        await indexer.confirm([attempts[key] for key in stored], None)
         unrepaired = await self.repair([*stored])
-        bridged = [each for key, each in attempts.items() if key not in unrepaired]
-        await self._require(self._store.deletes([x for each in bridged for x in each.plan.added]))
+        done = [each for key, each in attempts.items() if key not in unrepaired]
+        await self._require(store.deletes([x for each in done for x in each.plan.added]))
+        await self._require([store.delete(store.intent_name(x)) for y in done for x in y.intents])
         return unfit | errors | unrepaired
 
     async def repair(self, keys: Sequence[bytes]) -> dict[bytes, KVError]:
         """Give some records the entries that they lack, and return the unfit ones by key."""
-        build = AsyncBuild(self._indexer)
-        rows = [Row(key, b"{}", 0) for key in keys]
-        await build._index_records(rows)  # noqa: SLF001
-        return {self._key_of(x): error for x, error in build._unfit.items()}  # noqa: SLF001
+        unfit = await _Build(self._indexer).repair(keys)
+        return {self._key_of(record_id): error for record_id, error in unfit.items()}
 
     def _key_of(self, record_id: str | bytes) -> bytes:
         return self._layout.record(record_id.encode() if isinstance(record_id, str) else record_id)
@@ -426,17 +461,17 @@ class StoredTable:
         the call can be repeated. Returns the records that each index cannot hold, by its id.
         """
         unfit: dict[str, dict[bytes, KVError]] = {}
-        store, puts = self._store, []
+        store, puts, indexes = self._store, [], declarations.indexes
         for key, value, version, expires_ms in records:
             try:
-                record_id = self._id(key)
-                slots = self._layout.slots(declarations.indexes, record_id, value, is_strict=True)
-            except InvalidRequest:
-                for index_id, error in self._refusals(declarations, key, value).items():
-                    unfit.setdefault(index_id, {})[key] = error
-                if not self._ids([key]):
-                    continue
-                slots = self._layout.slots(declarations.indexes, record_id, value)
+                record_id, document = self._id(key), document_of(value)
+            except InvalidRequest as error:
+                for index in indexes:
+                    unfit.setdefault(index.id, {})[key] = error
+                continue
+            for index, refusal in self._indexer.refusals(indexes, record_id, document).items():
+                unfit.setdefault(index.id, {})[key] = refusal
+            slots = self._layout.slots(indexes, record_id, document)
             write = WriteId(version - 1, ms_of_hlc(version), entry_expiry(expires_ms), bytes(8))
             for entry in (IndexEntry(slot, write) for own in slots.values() for slot in own):
                 name = Entry(entry.slot.collection, entry.key)
@@ -447,21 +482,20 @@ class StoredTable:
         await self._require(puts)
         return unfit
 
-    def _refusals(self, declarations: Declarations, key: bytes, value: bytes) -> dict[str, KVError]:
-        refusals: dict[str, KVError] = {}
-        for index in declarations.indexes:
-            try:
-                self._layout.slots([index], self._id(key), value, is_strict=True)
-            except InvalidRequest as error:
-                refusals[index.id] = error
-        return refusals
-
     async def _require(self, writes: Sequence[Operation]) -> None:
         await self._store.run(writes, None)
-        for each in writes:
-            responses.require_answer(each)
+        require_success(writes)
 
     # ---- builds ----
+
+    async def announce_build(self, ids: Collection[str]) -> None:
+        """Begin the wait for the writers that a later `build` of these indexes would begin with."""
+        if ids:
+            name = os.urandom(8).hex()
+            indexes = (await self._catalog.change(lambda old: old.building(ids, name))).indexes
+            builds = {x.id: x.build for x in indexes if x.id in ids and not x.is_complete}
+            wait = asyncio.ensure_future(self._catalog.wait_for_others())
+            self._announced = _Announcement(builds, wait)
 
     async def build(
         self, ids: Collection[str], watch: BuildWatch | None = None
@@ -470,9 +504,8 @@ class StoredTable:
 
         Returns the totals, and the unfit records by key.
         """
-        self._catalog.targets = ids
         try:
-            return await AsyncBuild(self._indexer, watch).build(None), {}
+            return await _Build(self._indexer, ids, watch, self._announced).build(None), {}
         except PartialFailure as failure:
             unfit = {self._key_of(x): error for x, error in failure.errors.items()}
             return BuildProgress(0, 0, 0, ""), unfit
@@ -491,8 +524,10 @@ class StoredTable:
         start, end = (x if x is None else _value(order, x) for x in (query.start, query.end))
         try:
             value = _value(field, query.value)
-            selection = Selection.of(definition, value, start, end, reverse=query.reverse)
-            async for each in AsyncQuery(self._indexer, BYTES, selection, None):
+            selection = Selection.of(
+                OwnIndex.of(definition), value, start, end, reverse=query.reverse
+            )
+            async for each in AsyncQuery[bytes](self._indexer, selection, None):
                 yield each
         except TypeError as error:
             raise InvalidRequest(str(error)) from None
