@@ -7,7 +7,6 @@ import math
 import os
 import random
 import signal
-import subprocess
 import time
 import uuid
 from dataclasses import dataclass
@@ -16,12 +15,12 @@ from datetime import UTC, datetime
 import pytest
 from pydantic import BaseModel, field_validator
 
+import kvclient
 from kvclient import Index, Right
 from kvclient.testing import Cluster
 from kvnode.cli.tables.finder import FEW_NAMES
-from tests.support.processes import tripwire
 from tests.support.processes.commands import run, start, suspended
-from tests.support.processes.nodes import environment, finished, until, wait_for_topology
+from tests.support.processes.nodes import finished, until, wait_for_topology
 from tests.support.processes.table_checks import (
     INDEXES,
     assert_exact,
@@ -211,10 +210,11 @@ def test_an_import_outlasts_the_death_of_a_node(tmp_path):
     file = written(tmp_path, json_lines("jobs", jobs(range(3_000))))
     with Cluster(3, links=False) as cluster, cluster.client(timeout=30) as db:
         db.table("jobs", indexes=INDEXES).put("j0", job(0))
-        program = tripwire.program(after=500, signal=signal.SIGKILL, pid=cluster.pid("n2"))
-        words = [*program, "import", file, "--seeds", cluster.seeds]
-        subprocess.run(words, env=environment(), check=True, timeout=200)
-        cluster.revive("n2")
+        with finished(start(cluster, "import", file)) as process:
+            until(lambda: db.get("jobs:j1"), what="the first records")
+            cluster.kill("n2")
+            output, _ = process.communicate(timeout=200)
+        assert process.returncode == 0, output
         assert found(db.table("jobs", indexes=INDEXES)) == jobs(range(3_000))
 
 
