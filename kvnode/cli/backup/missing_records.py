@@ -21,7 +21,6 @@ from kvclient._api.tables.stored_table import (
     Declarations,
     RecordVersion,
     StoredTable,
-    all_tables,
     are_tables,
     is_record,
     table_name,
@@ -29,7 +28,7 @@ from kvclient._api.tables.stored_table import (
 from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.cli.backup.batches import send_all
 from kvnode.cli.backup.tables import SavedTable
-from kvnode.cli.tables.losses import make_incomplete
+from kvnode.cli.tables.losses import known_tables, make_incomplete
 from kvnode.cli.tables.outcome import IndexOutcome
 from kvnode.core.versions.saved import saved_contents
 
@@ -63,18 +62,19 @@ class LiveTables:
         """Find the tables, after the declarations that were missing have been restored."""
         for each in saved:
             self._due[each.name].update(each.complete_ids)
+            self._tables[each.name] = StoredTable(self.db, each.name)
         try:
-            for table in await self._new_tables():
-                if self.has_loss:
-                    self._due[table.name].update(await make_incomplete(table, has_loss=True))
+            await self._new_tables(has_loss=self.has_loss)
+            for name, table in self._tables.items() if self.has_loss else ():
+                self._due[name].update(await make_incomplete(table, has_loss=True))
         except kvclient.KVError as error:
             if not self.has_loss:
                 raise
             self.error = error  # The damage can have ended conditional calls, but not this restore.
 
-    async def _new_tables(self) -> list[StoredTable]:
+    async def _new_tables(self, *, has_loss: bool) -> list[StoredTable]:
         if (name := table_name(self.prefix)) is None:
-            names = await all_tables(self.db, self.prefix)
+            names = await known_tables(self.db, self.prefix, has_loss=has_loss)
         else:
             (found,) = await are_tables(self.db, [name])
             if isinstance(found, kvclient.KVError):
@@ -143,7 +143,7 @@ class LiveTables:
                 for name in self._tables
             ]
             return
-        late, builds = await self._new_tables(), {}
+        late, builds = await self._new_tables(has_loss=False), {}
         for name, table in self._tables.items():
             if self.has_loss:
                 self._due[name].update(await make_incomplete(table, has_loss=False))

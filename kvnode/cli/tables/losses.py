@@ -23,6 +23,16 @@ from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 
 
+async def known_tables(db: kvclient.AsyncKeyspace, prefix: bytes, *, has_loss: bool) -> set[str]:
+    """Return the tables whose names have a prefix, or none if a loss prevents the scan."""
+    try:
+        return await all_tables(db, prefix)
+    except kvclient.CorruptData:
+        if not has_loss:
+            raise
+        return set()
+
+
 async def make_incomplete(table: StoredTable, *, has_loss: bool) -> list[str]:
     """Mark the complete indexes of a table as incomplete, and return their ids."""
     try:
@@ -44,7 +54,7 @@ def accepting_losses(arguments: Arguments, keyspaces: Collection[str]) -> Iterat
             target.reachable(arguments), session=False, **target.region_options(arguments)
         ) as client:
             for db in map(client.keyspace, keyspaces):
-                for name in sorted(await all_tables(db)):
+                for name in sorted(await known_tables(db, b"", has_loss=has_loss)):
                     if await make_incomplete(StoredTable(db, name), has_loss=has_loss):
                         print(
                             f"note: table {name!r} may have lost index entries, and cannot be "

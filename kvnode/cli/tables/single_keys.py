@@ -73,7 +73,7 @@ def _through_table(
     value: bytes | None,
     run: Callable[[StoredTable, kvclient.AsyncKeyspace], Awaitable[T]],
 ) -> T | None:
-    if arguments.collection is not None or (name := table_name(arguments.key)) is None:
+    if (name := table_name(arguments.key)) is None or arguments.collection is not None:
         return None
 
     async def main() -> T | None:
