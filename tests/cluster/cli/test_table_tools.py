@@ -19,6 +19,7 @@ import kvclient
 from kvclient import Index, Right
 from kvclient.testing import Cluster
 from kvnode.cli.tables.finder import FEW_NAMES
+from tests.support.processes import releases
 from tests.support.processes.commands import run, start, suspended
 from tests.support.processes.nodes import finished, until, wait_for_topology
 from tests.support.processes.table_checks import (
@@ -433,6 +434,33 @@ def test_a_restore_of_a_backup_under_writes_resumes_after_a_kill_at_any_step(
     assert "already complete" not in run(nodes, *restore)
 
     assert_exact(copy, "jobs", 600)
+
+
+RELEASED_BACKUP = """
+import kvclient
+from kvclient import Index
+from kvnode.cli.main import main
+_, seeds, keyspace, folder = sys.argv
+indexes = {"state": Index("state", order="rank"), "mail": Index("mail")}
+with kvclient.Client(seeds, timeout=30) as client:
+    db = client.keyspace(keyspace)
+    records = {f"j{n}": {"state": "new", "rank": n, "mail": str(n)} for n in range(9)}
+    db.table("jobs", indexes=indexes).put_many(records)
+    db.as_json().put("jobs:j1", records["j2"])
+sys.argv = ["kvnode", "backup", folder, "--keyspace", keyspace, "--seeds", seeds]
+sys.exit(main())
+"""
+
+
+@pytest.mark.long
+def test_a_table_in_a_backup_of_the_latest_release_is_restored(nodes, client, cli, db, tmp_path):
+    tree, folder = releases.unpack(releases.LATEST, tmp_path), tmp_path / "backups"
+    releases.run(tree.python(RELEASED_BACKUP, nodes.seeds, db.name, str(folder)))
+    copy = new_keyspace(client)
+
+    cli("restore", folder, "--into", copy.name)
+
+    assert_exact(copy, "jobs", 9)
 
 
 @pytest.mark.long
