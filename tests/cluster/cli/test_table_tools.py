@@ -114,7 +114,7 @@ def test_an_import_indexes_its_records_concurrently_with_writers(cli, db, table,
     rows += json_lines("other", jobs([1]))
 
     with writers(db, "jobs", range(20)):
-        assert "imported 305 keys" in cli("import", written(tmp_path, rows))
+        assert "imported 305 keys" in cli("import", written(tmp_path, rows), "--last-wins")
 
     records = found(table)
     assert records == dict(table.items())
@@ -532,7 +532,8 @@ def test_restoring_a_whole_table_repairs_entries_that_were_lost_alone(
         with finished(start(nodes, *restore)) as process:
             until(lambda: any(db.get_many(f"jobs:j{n}" for n in range(400, 420))), what="a record")
             process.kill()
-        assert dict(table.items()).keys() <= found(table).keys()
+        moving = jobs(range(290, 320))  # These can move between two queries.
+        assert dict(table.items()).keys() - moving.keys() <= found(table).keys()
         db.collection(next(x for x in entries(db, "jobs") if b"m900@" in x)).delete_range()
         run(nodes, *restore)
 
