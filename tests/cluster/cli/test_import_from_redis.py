@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import re
 import shutil
@@ -21,6 +22,7 @@ from tests.differential.wire import redis_server
 from tests.support.clients.callers import PASSWORD
 from tests.support.clients.resp import RespClient
 from tests.support.processes.nodes import wait_for_topology
+from tests.support.processes.table_checks import INDEXES, assert_exact, job
 
 needs_redis = pytest.mark.skipif(shutil.which("redis-server") is None, reason="needs redis-server")
 pytestmark = [pytest.mark.slow, needs_redis]
@@ -164,6 +166,18 @@ def test_keys_without_an_expiry_get_the_default_ttl_unless_ttl_is_given(run, red
     assert all(ttl > 0 for ttl in db.keyspace("cache").run_commands(ttls))
     assert run(f"redis://{address}", "--keyspace", "cache", "--ttl", "never")[0] == 0
     assert db.keyspace("cache").run_commands(ttls) == [-1, -1]
+
+
+@pytest.mark.long
+def test_strings_under_the_prefix_of_a_table_are_indexed(run, redis, address, db):
+    table = db.table("jobs", indexes=INDEXES)
+    table.put("j0", job(0))
+    redis("SET", "j1", json.dumps(job(1)), "EX", 1_000)
+    redis("SET", "j2", json.dumps(job(2) | {"text": "x" * 700_000}))
+    redis("HSET", "counts", "a", 1)
+    assert run(f"redis://{address}", "--prefix", "jobs:")[0] == 0
+    assert_exact(db, "jobs", 3)
+    assert 900 < table.ttl("j1") <= 1_001
 
 
 def test_credentials_are_used_and_never_shown(run, redis, address, monkeypatch):

@@ -114,7 +114,9 @@ def test_an_import_indexes_its_records_concurrently_with_writers(cli, db, table,
     rows += json_lines("other", jobs([1]))
 
     with writers(db, "jobs", range(20)):
-        assert "imported 305 keys" in cli("import", written(tmp_path, rows), "--last-wins")
+        assert "imported 305 keys" in cli(
+            "import", written(tmp_path, rows), "--last-wins", "--use-expiry"
+        )
 
     records = found(table)
     assert records == dict(table.items())

@@ -39,6 +39,7 @@ def keys(monkeypatch: pytest.MonkeyPatch) -> Keys:
         yield found
 
     monkeypatch.setattr(expiry, "opened", opened)
+    monkeypatch.setattr(expiry.single_keys, "touch", lambda _: None)  # The key is in no table.
     return found
 
 
