@@ -54,6 +54,7 @@ SOURCES = (
     "_api/tables/async_indexer.py",
     "_api/tables/async_nominees.py",
     "_api/tables/async_query.py",
+    "_api/tables/async_repair.py",
     "_api/tables/async_store.py",
     "_api/tables/async_table.py",
     "_api/tables/async_writes.py",

@@ -13,15 +13,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 import kvclient
-from kvclient._api.tables.stored_table import (
-    BATCH_RECORDS,
-    Declarations,
-    RecordVersion,
-    StoredTable,
-    is_record,
-    names_of,
-    table_name,
-)
+from kvclient._api.tables.async_writes import BATCH_RECORDS
+from kvclient._api.tables.declarations import Declarations
+from kvclient._api.tables.tools.descriptions import names_of
+from kvclient._api.tables.tools.recognition import is_indexable, table_name
+from kvclient._api.tables.tools.restores import RecordVersion, index_versions
+from kvclient._api.tables.tools.stored_table import StoredTable
 from kvclient._calls.raw_keyspace import SavedRecord
 from kvclient.bounds import VALUE_BYTES
 from kvnode.cli.backup.batches import send_all
@@ -84,9 +81,9 @@ class RestoredTables:
     async def _index_batch(self, batch: list[SavedRecord], now_ms: int) -> None:
         table, records = StoredTable(self.db, table_name(batch[0].key) or ""), []
         for key, version in ((x.key, v) for x in batch for v in saved_contents(x.versions)[0][-1:]):
-            if version.is_live(now_ms) and is_record(value := await self._value(key, version)):
+            if version.is_live(now_ms) and is_indexable(value := await self._value(key, version)):
                 records.append(RecordVersion(key, value, version.timestamp, version.expires_ms))
-        unfit = await table.index_versions(self._stored[table.name], records)
+        unfit = await index_versions(table, self._stored[table.name], records)
         for index_id in unfit.keys() & self.saved[table.name].complete_ids:
             self._failed[table.name].add(index_id)
             self.outcome.add_unfit(table, unfit[index_id])

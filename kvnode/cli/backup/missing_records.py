@@ -16,15 +16,12 @@ from dataclasses import dataclass, field
 from functools import partial
 
 import kvclient
-from kvclient._api.tables.stored_table import (
-    BATCH_RECORDS,
-    Declarations,
-    RecordVersion,
-    StoredTable,
-    are_tables,
-    is_record,
-    table_name,
-)
+from kvclient._api.tables.async_writes import BATCH_RECORDS
+from kvclient._api.tables.declarations import Declarations
+from kvclient._api.tables.tools.lookups import are_tables
+from kvclient._api.tables.tools.recognition import is_indexable, table_name
+from kvclient._api.tables.tools.restores import RecordVersion, fill, repair
+from kvclient._api.tables.tools.stored_table import StoredTable
 from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.cli.backup.batches import send_all
 from kvnode.cli.backup.tables import SavedTable
@@ -92,7 +89,7 @@ class LiveTables:
         by_table, others = defaultdict[str, list[SavedRecord]](list), []
         for each in values:
             name = None if each.collection or self.has_loss else table_name(each.key)
-            if name is not None and name in self._tables and is_record(_version(each).value):
+            if name is not None and name in self._tables and is_indexable(_version(each).value):
                 by_table[name].append(each)
             else:
                 others.append(each)
@@ -120,12 +117,12 @@ class LiveTables:
 
         if absent:
             self._filled.add(table.name)
-            unfit = await table.fill([*map(_version, absent.values())], write)
+            unfit = await fill(table, [*map(_version, absent.values())], write)
             self.outcome.add_unfit(table, {x: y for x, y in unfit.items() if x in offered})
             self.outcome.add_refused(table, {x: y for x, y in unfit.items() if x not in offered})
         if not self._is_whole(table.name):
             kept = [each.key for each in batch if each.key not in absent]
-            self.outcome.add_unfit(table, await table.repair(kept))
+            self.outcome.add_unfit(table, await repair(table, kept))
 
     async def finish(self, *, has_loss: bool) -> None:
         """Check and complete the indexes. `has_loss` says whether a loss is still reported."""

@@ -11,9 +11,9 @@ import asyncio
 from contextlib import suppress
 from typing import NamedTuple
 
-from kvclient._api.tables.stored_table import (
-    Declarations,
-    complete_indexes,
+from kvclient._api.tables.declarations import Declarations
+from kvclient._api.tables.tools.descriptions import complete_indexes
+from kvclient._api.tables.tools.recognition import (
     declarations_in,
     declared_table,
     is_derived,

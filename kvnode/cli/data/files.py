@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
 import kvclient
-from kvclient._api.tables.stored_table import is_record
+from kvclient._api.tables.tools.recognition import is_indexable
 from kvclient._base.ttl import TTL
 from kvclient.bounds import VALUE_BYTES
 from kvnode.cli import admin_rpc, interrupts, terminal
@@ -382,7 +382,7 @@ class Loader(FileProcessor):
             async with self._large_record:
                 value = await asyncio.to_thread(source.read, 0, source.size)
                 source.check()
-                if is_record(value):
+                if is_indexable(value):
                     await self._tables.put(key, value, ttl)
                     self.moved(len(value))
                     return True

@@ -18,12 +18,8 @@ from dataclasses import dataclass, field, fields
 from typing import BinaryIO, Protocol
 
 import kvclient
-from kvclient._api.tables.stored_table import (
-    Declarations,
-    declarations_in,
-    declared_table,
-    is_derived,
-)
+from kvclient._api.tables.declarations import Declarations
+from kvclient._api.tables.tools.recognition import declarations_in, declared_table, is_derived
 from kvclient._base.ttl import TTL, exact_expiry
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments

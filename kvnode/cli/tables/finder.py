@@ -13,7 +13,7 @@ from contextlib import suppress
 from time import monotonic
 
 import kvclient
-from kvclient._api.tables.stored_table import all_tables, are_tables
+from kvclient._api.tables.tools.lookups import all_tables, are_tables
 from kvnode.cli.tables.coalescing import Coalescer
 
 FEW_NAMES = 1_000

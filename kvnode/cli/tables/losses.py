@@ -13,12 +13,10 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
 import kvclient
-from kvclient._api.tables.stored_table import (
-    Declarations,
-    StoredTable,
-    all_tables,
-    complete_indexes,
-)
+from kvclient._api.tables.declarations import Declarations
+from kvclient._api.tables.tools.descriptions import complete_indexes
+from kvclient._api.tables.tools.lookups import all_tables
+from kvclient._api.tables.tools.stored_table import StoredTable
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 

@@ -11,14 +11,11 @@ from codecs import BOM_UTF8
 from typing import Any
 
 import kvclient
-from kvclient._api.tables.stored_table import (
-    Declarations,
-    Query,
-    StoredTable,
-    all_tables,
-    description,
-    names_of,
-)
+from kvclient._api.tables.declarations import Declarations
+from kvclient._api.tables.tools import text_queries
+from kvclient._api.tables.tools.descriptions import description, names_of
+from kvclient._api.tables.tools.lookups import all_tables
+from kvclient._api.tables.tools.stored_table import StoredTable
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.errors import CommandError
@@ -83,17 +80,17 @@ def find(arguments: Arguments) -> int:
 
 
 async def _find(arguments: Arguments) -> None:
-    query = Query(
+    query = text_queries.Query(
         arguments.index, arguments.value, arguments.start, arguments.end, arguments.reverse
     )
     async with connected(arguments) as db:
         table, _ = await _existing(db, arguments.table)
         count = 0
-        async for record_id, value in table.find(query):
+        async for record_id, value in text_queries.find(table, query):
             print(_line(record_id, value, is_json=arguments.json))
             if (count := count + 1) == arguments.limit:
                 break
-        if spelling := await table.other_spelling(query):
+        if spelling := await text_queries.other_spelling(table, query):
             advice = f"have the text {spelling}: pass {shlex.quote(spelling)} to find those"
             if not count:
                 raise CommandError(

@@ -8,12 +8,10 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 import kvclient
-from kvclient._api.tables.stored_table import (
-    Declarations,
-    StoredTable,
-    complete_indexes,
-    names_of,
-)
+from kvclient._api.tables.async_build import AsyncBuild
+from kvclient._api.tables.declarations import Declarations
+from kvclient._api.tables.tools.descriptions import complete_indexes, names_of
+from kvclient._api.tables.tools.stored_table import StoredTable
 from kvnode.cli import terminal
 from kvnode.cli.errors import CommandError
 from kvnode.cli.progress import Progress
@@ -64,20 +62,27 @@ class IndexOutcome:
                 shown.file_done(progress.records - done)
             done = progress.records
 
-        totals, unfit = await table.build(ids, watch)
-        self.add_unfit(table, unfit)
-        return totals
+        return await self._run(table, table.new_build(ids, watch))
 
-    async def build_all(self, builds: Mapping[StoredTable, Collection[str]]) -> None:
-        """Run `build` for several tables, which wait only once for their writers."""
-        for table, ids in builds.items():
-            await table.announce_build(ids)
+    async def _run(self, table: StoredTable, build: AsyncBuild) -> kvclient.BuildProgress:
+        try:
+            return await build.build(None)
+        except kvclient.PartialFailure as failure:
+            self.add_unfit(table, {table.key_of(x): error for x, error in failure.errors.items()})
+            return kvclient.BuildProgress(0, 0, 0, "")
+
+    async def build_all(self, targets: Mapping[StoredTable, Collection[str]]) -> None:
+        """Do as `build` for several tables, which wait only once for their writers."""
+        builds = {table: table.new_build(ids) for table, ids in targets.items()}
+        for table, ids in targets.items():
+            if ids:
+                await builds[table].announce(ids)
         waiting = iter(builds.items())
 
         async def work() -> None:
-            for table, ids in waiting:
+            for table, build in waiting:
                 print(f"checking the indexes of table {table.name}", file=sys.stderr, flush=True)
-                await self.build(table, ids)
+                await self._run(table, build)
 
         try:
             async with asyncio.TaskGroup() as group:

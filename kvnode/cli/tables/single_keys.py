@@ -11,13 +11,9 @@ from contextlib import asynccontextmanager
 from typing import TypeVar
 
 import kvclient
-from kvclient._api.tables.stored_table import (
-    RecordWrite,
-    StoredTable,
-    are_tables,
-    is_record,
-    table_name,
-)
+from kvclient._api.tables.tools.lookups import are_tables
+from kvclient._api.tables.tools.recognition import is_indexable, table_name
+from kvclient._api.tables.tools.stored_table import RecordWrite, StoredTable
 from kvclient._calls.default_ttl import NoDefaultTTL
 from kvnode.cli import interrupts
 from kvnode.cli.arguments import Arguments
@@ -100,12 +96,12 @@ async def _belongs_to(
 ) -> bool:
     """Return whether a write must go through a table. A delete or a touch has no value."""
     (found,) = await are_tables(db, [table.name])
-    if found is True and not is_record(value):
+    if found is True and not is_indexable(value):
         (held,) = await table.holds_records([key])
         # The delete of an absent record removes the entries that an earlier delete has left.
         found = value is None if held is None else held
     if not isinstance(found, kvclient.KVError):
         return found
-    if value is None or is_record(value):
+    if value is None or is_indexable(value):
         raise found
     return False  # A value that is no record needs no entry, so no query can miss it.

@@ -13,14 +13,10 @@ import time
 from collections.abc import Mapping
 
 import kvclient
-from kvclient._api.tables.stored_table import (
-    Declarations,
-    RecordWrite,
-    StoredTable,
-    complete_indexes,
-    is_record,
-    table_name,
-)
+from kvclient._api.tables.declarations import Declarations
+from kvclient._api.tables.tools.descriptions import complete_indexes
+from kvclient._api.tables.tools.recognition import is_indexable, table_name
+from kvclient._api.tables.tools.stored_table import RecordWrite, StoredTable
 from kvclient._base.ttl import TTL
 from kvnode.cli.tables.coalescing import Coalescer
 from kvnode.cli.tables.finder import TableFinder
@@ -76,7 +72,7 @@ class TableWriter:
         if not await self._finder.is_table(name):
             self._may_have_records = self._may_have_records or b"{" in value
             return False
-        if not (is_record(value) or await self._holds_record(name, key)):
+        if not (is_indexable(value) or await self._holds_record(name, key)):
             return False
         await self._write(name, RecordWrite(key, value, ttl))
         return True

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from kvclient import Index, IndexIncomplete, InvalidRequest, PartialFailure
-from kvclient._api.tables import build, indexer
+from kvclient._api.tables import build, indexer, repair
 from kvclient.bounds import INDEX_VALUES, MIB
 from kvclient.testing import Cluster
 from tests.support.clients.either import both_clients, done, opened, rows_of
@@ -20,6 +20,7 @@ from tests.support.clients.tables import (
     post,
     posts_of,
     shorten_interval,
+    traces,
 )
 from tests.support.processes.commands import run
 from tests.support.processes.nodes import wait_for_topology
@@ -260,6 +261,22 @@ def test_an_unfit_write_that_a_whole_build_overtakes_makes_the_index_incomplete(
         old.table("posts", indexes=BY_TITLE).find(title="a").page(1)
 
 
+def test_a_delete_removes_the_entries_of_a_build_that_was_interrupted(db, monkeypatch):
+    def stage_and_crash(*arguments):
+        stage(*arguments)
+        raise KeyboardInterrupt
+
+    db.table("posts").put("1", post("a"))
+    stage = indexer.Indexer.stage
+    with monkeypatch.context() as patch:
+        patch.setattr(indexer.Indexer, "stage", stage_and_crash)
+        with pytest.raises(KeyboardInterrupt):
+            posts_of(db).build_indexes()
+    assert len(entries(db)) == 1
+    posts_of(db).delete("1")
+    assert traces(db) == []
+
+
 def test_a_build_repairs_lost_entries_and_removes_all_that_is_stale(db):
     posts = posts_of(db)
     posts.put("lost", post("a"))
@@ -285,8 +302,8 @@ def test_a_build_repairs_a_lost_entry_that_a_concurrent_write_inherits(db, old, 
     posts_of(db).put("1", post("a"))
     ((collection, key),) = entries(db)
     db.collection(collection).delete(key)
-    attempt_batch = build.attempt_batch
-    monkeypatch.setattr(build, "attempt_batch", overtaken)
+    attempt_batch = repair.attempt_batch
+    monkeypatch.setattr(repair, "attempt_batch", overtaken)
     posts_of(db).build_indexes()
     assert len(entries(db)) == 2
     assert assert_indexed(db, "1", "ab") == {"1": post("ab")}

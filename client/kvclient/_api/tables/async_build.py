@@ -1,13 +1,13 @@
 """Builds, repairs and drops the indexes of a table, beside its writers.
 
-A build indexes a record by writing it again with the same value, so it follows the same rules as
-any other writer. It then checks every entry as a query does, which removes the stale ones.
+A build scans the records, and indexes those that lack entries. It then checks every entry as a
+query does, which removes the stale ones.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
@@ -15,27 +15,19 @@ from typing import TypeAlias, TypeVar
 
 from kvclient._api.tables.async_indexer import AsyncIndexer
 from kvclient._api.tables.async_nominees import AsyncNominees
-from kvclient._api.tables.async_store import checked, is_no_record, require_success
-from kvclient._api.tables.async_writes import BATCH_RECORDS, attempt_batch
-from kvclient._api.tables.attempts import Attempt
+from kvclient._api.tables.async_repair import AsyncRepair
+from kvclient._api.tables.async_store import is_no_record, require_success
+from kvclient._api.tables.async_writes import BATCH_RECORDS
 from kvclient._api.tables.declarations import Declarations, StoredIndex
 from kvclient._api.tables.definitions import document_of
-from kvclient._api.tables.entries import IndexEntry, RecordState, parse_entries
+from kvclient._api.tables.entries import parse_entries
 from kvclient._api.tables.intents import parse_intents
-from kvclient._api.tables.layout import id_bytes
-from kvclient._base.key_names import Entry, describe
-from kvclient._calls import page_tokens, responses
+from kvclient._base.key_names import Entry
+from kvclient._calls import page_tokens
 from kvclient._calls.async_scan_iterators import AsyncListing
-from kvclient._calls.formats import decode_key
-from kvclient.errors import (
-    DecodeError,
-    IndexIncomplete,
-    InvalidRequest,
-    KVError,
-    MultipleValues,
-    PartialFailure,
-)
+from kvclient.errors import IndexIncomplete, InvalidRequest, MultipleValues, PartialFailure
 from kvclient.results import BuildProgress, Row
+from kvproto.process.real_time import monotonic
 
 RowT = TypeVar("RowT")
 BuildWatch: TypeAlias = Callable[[BuildProgress], object]
@@ -51,20 +43,26 @@ class AsyncBuild:
     """One call of `build_indexes` or `drop_unused_indexes`."""
 
     def __init__(
-        self, indexer: AsyncIndexer, watch: BuildWatch | None = None, *, rewrites: bool = False
+        self,
+        indexer: AsyncIndexer,
+        watch: BuildWatch | None = None,
+        *,
+        rewrites: bool = False,
+        ids: Collection[str] | None = None,
     ) -> None:
-        self._indexer, self._watch, self._rewrites = indexer, watch, rewrites
+        """`ids` are the indexes to complete. By default, those are the program's own."""
+        self._indexer, self._watch, self._ids = indexer, watch, ids
         self._store, self._catalog = indexer.store, indexer.catalog
         self._layout = indexer.store.layout
         self._progress = BuildProgress(0, 0, 0, "")
         self._scope: tuple[object, ...] = ()
         self._mark = bytes(_MARK_BYTES)
         """A hash of the builds that the scan of the records is for."""
-        self._targets: list[str] = []
+        self._targets: set[str] = set()
         """The ids of the indexes that must hold every record."""
-        self._unfit: dict[str | bytes, KVError] = {}
-        self._failed: set[str] = set()
-        """The ids of the indexes that lack one of the unfit records."""
+        self._repair = AsyncRepair(indexer, self._targets, rewrites=rewrites)
+        self._announced: dict[str, str] = {}
+        self._announced_at = 0.0
 
     async def build(self, cursor: str | None) -> BuildProgress:
         """Index all records, mark the indexes as complete, and remove what is stale."""
@@ -72,7 +70,7 @@ class AsyncBuild:
             return self._progress
         declarations = await self._catalog.read(None)
         self._scope = self._store.db.name, self._layout.table, declarations.ids
-        self._targets = [each.id for each in declarations.indexes if self._is_target(each)]
+        self._targets.update(each.id for each in declarations.indexes if self._is_target(each))
         first, mark, at = self._position(cursor)
         if first == 0:
             await self._complete(declarations, mark, at)
@@ -91,7 +89,16 @@ class AsyncBuild:
     def _is_target(self, index: StoredIndex) -> bool:
         """Return whether the build is for an index. Another program's may have been abandoned."""
         own = self._catalog.own
-        return index.is_complete or (index.definition in own if own else not index.needs_model)
+        if index.is_complete or self._ids is not None:
+            return index.is_complete or index.id in (self._ids or ())
+        return index.definition in own if own else not index.needs_model
+
+    async def announce(self, ids: Collection[str]) -> None:
+        """Name the build of the incomplete ones of these indexes, and begin to wait for writers."""
+        name = os.urandom(8).hex()
+        self._targets.update(ids)
+        self._announced = self._builds(await self._catalog.change(lambda x: x.building(ids, name)))
+        self._announced_at = monotonic()
 
     async def _complete(self, declarations: Declarations, mark: bytes, at: str | None) -> None:
         """Index the records, and complete each index that holds them all."""
@@ -102,13 +109,15 @@ class AsyncBuild:
             self._mark = _mark_of(builds)
             rows = self._store.db.rows(self._layout.prefix, cursor=at)
             await self._step(0, rows, self._index_records)
-            done = {index: name for index, name in builds.items() if index not in self._failed}
-            if done and len(self._unfit) < _MOST_UNFIT:
+            done = {
+                index: name for index, name in builds.items() if index not in self._repair.failed
+            }
+            if done and len(self._repair.unfit) < _MOST_UNFIT:
                 declarations = await self._catalog.change(
                     partial(Declarations.completing, builds=done)
                 )
-            if self._unfit:
-                raise PartialFailure(self._unfit)
+            if self._repair.unfit:
+                raise PartialFailure(self._repair.unfit)
             if not self._builds(declarations):
                 return
             at = None
@@ -124,13 +133,12 @@ class AsyncBuild:
 
     async def _begin(self, builds: dict[str, str]) -> dict[str, str]:
         """Announce the build of the incomplete indexes, and wait until every writer knows them."""
-        if builds:
-            name = os.urandom(8).hex()
-            builds = self._builds(
-                await self._catalog.change(lambda old: old.building(builds, name))
-            )
-            await self._catalog.wait_for_others()
-        return builds
+        if not builds:
+            return builds
+        if builds != self._announced:
+            await self.announce(builds)
+        await self._catalog.wait_for_others(waited_s=monotonic() - self._announced_at)
+        return self._announced
 
     async def drop_unused(self) -> list[str]:
         """Remove the indexes that the program does not declare, and return their names."""
@@ -168,9 +176,9 @@ class AsyncBuild:
         """Handle the rows of a scan in batches, and report the progress after each."""
         async for rows in self._batches(listing.read_ahead()):
             await handle(rows)
-            if len(self._unfit) >= _MOST_UNFIT:
+            if len(self._repair.unfit) >= _MOST_UNFIT:
                 return
-            if not self._unfit:  # A continued build must come back to those records.
+            if not self._repair.unfit:  # A continued build must come back to those records.
                 position = bytes([number]) + self._mark + listing.cursor.encode()
                 cursor = page_tokens.token_for(position, self._scope)
                 self._progress = replace(self._progress, cursor=cursor)
@@ -185,7 +193,7 @@ class AsyncBuild:
                 row = await anext(listing, None)
             except MultipleValues as error:
                 if error.collection is None and error.key is not None:
-                    self._report(error.key.removeprefix(self._layout.prefix), error)
+                    self._repair.report(error.key.removeprefix(self._layout.prefix), error)
                 continue
             if row is None:
                 yield rows
@@ -195,88 +203,9 @@ class AsyncBuild:
                 yield rows
                 rows = []
 
-    # ---- records ----
-
-    def _report(self, name: str | bytes, error: KVError, ids: Iterable[str] | None = None) -> None:
-        """Note a record that some indexes lack, or else all of them."""
-        self._unfit.setdefault(name, error)
-        self._failed.update(self._targets if ids is None else ids)
-
     async def _index_records(self, rows: list[Row]) -> None:
-        ids = [each for row in rows if (each := self._record_id(row)) is not None]
-        declarations = await self._catalog.current(None)
-        states: dict[bytes, RecordState] = {}
-        for record_id, result in zip(ids, await self._store.latest(ids, None), strict=True):
-            if isinstance(result, InvalidRequest):
-                self._report(record_id.decode(), result)
-            elif (state := checked(result)).value is not None:
-                states[record_id] = state
-        attempts = await self._repairs(states, declarations)
-        errors = await attempt_batch(self._indexer, attempts, None, self._filled)
-        for record_id, error in errors.items():
-            if not isinstance(error, InvalidRequest):
-                raise error
-            self._report(record_id.decode(), error)
-        self._count(records=len(ids), indexed=len(attempts) - len(errors))
-
-    def _record_id(self, row: Row) -> bytes | None:
-        """Return the id of a scanned record, or None if the value has no fields to index."""
-        record_id = row.key.removeprefix(self._layout.prefix)
-        if document_of(row.value) is None:
-            return None
-        try:
-            return id_bytes(decode_key(record_id))
-        except (DecodeError, InvalidRequest) as error:
-            self._report(record_id, error)
-            return None
-
-    def _filled(self, stored: bytes) -> bytes:
-        return self._indexer.model.filled(stored, replaces=self._rewrites).value
-
-    def _value_to_store(self, record_id: bytes, stored: bytes, declarations: Declarations) -> bytes:
-        """Return a record with the fields that the model adds. Report it if a target lacks it."""
-        value, differences = self._indexer.model.filled(stored, replaces=self._rewrites)
-        targets = [each for each in declarations.indexes if each.id in self._targets]
-        errors = self._indexer.refusals(targets, record_id, document_of(value))
-        for index in targets:
-            if path := differences.get(index.definition):
-                advice = "" if self._rewrites else ", or call build_indexes(rewrite=True)"
-                errors[index] = InvalidRequest(
-                    f"the model changes the stored field {path!r} of the record "
-                    f"{describe(self._layout.record(record_id))}, so the index "
-                    f"{index.definition.name!r} would not find it: write the record again{advice}"
-                )
-        for index, error in errors.items():
-            self._report(record_id.decode(), error, [index.id])
-        return value
-
-    async def _repairs(
-        self, states: dict[bytes, RecordState], declarations: Declarations
-    ) -> list[Attempt]:
-        """Return an attempt for each record that lacks an entry, or may lack one."""
-        store, attempts = self._store, []
-        values = {
-            x: self._value_to_store(x, y.value or b"", declarations) for x, y in states.items()
-        }
-        expected: list[tuple[bytes, IndexEntry]] = []
-        for record_id, state in states.items():
-            value = values[record_id]
-            slots = store.layout.slots(declarations.indexes, record_id, document_of(value))
-            listed = state.listed(slots) if value == state.value else {}
-            expected += [(record_id, IndexEntry(*each)) for each in listed.items()]
-            lasting = sum(each.lasts_for(state.expires_ms) for each in listed.values())
-            if lasting < sum(map(len, slots.values())) or value != state.value:
-                attempts.append(record_id)
-        gets = [store.get(Entry(entry.slot.collection, entry.key)) for _, entry in expected]
-        await store.run(gets, None)
-        for (record_id, _), get in zip(expected, gets, strict=True):
-            if not responses.is_found(get):
-                states[record_id] = replace(states[record_id], entry_list=None)
-                attempts.append(record_id)
-        return [
-            Attempt(each, states[each], values[each], None, keep_ttl=True, is_repair=True)
-            for each in dict.fromkeys(attempts)
-        ]
+        keys = [row.key for row in rows if document_of(row.value) is not None]
+        self._count(records=len(keys), indexed=await self._repair.index(keys))
 
     # ---- entries, lists and intents ----
 

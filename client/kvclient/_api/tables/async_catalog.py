@@ -114,9 +114,9 @@ class AsyncCatalog:
             raise Unavailable(f"cannot update the table's indexes: {error}") from error
         return await self.current(until)
 
-    async def wait_for_others(self) -> None:
-        """Wait until every process follows the declarations as they are now."""
-        await async_sleep(INTERVAL_S * _CLOCK_MARGIN)
+    async def wait_for_others(self, *, waited_s: float = 0) -> None:
+        """Wait until every process follows the declarations as they were `waited_s` ago."""
+        await async_sleep(max(0, INTERVAL_S * _CLOCK_MARGIN - waited_s))
 
     async def _no_older_than(
         self, age_s: float, until: float | None, *, is_query: bool = False
@@ -151,13 +151,13 @@ class AsyncCatalog:
         """
         while True:
             read_at, found = since_boot(), await self.stored(until)
-            self._refuse_eviction(found)
+            self._refuse_eviction(has_indexes=bool(self.own or (found and found.indexes)))
             if found is not None and (is_query or all(map(found.find, self.own))):
                 break
             # Every writer stores declarations before its first record, so none can be in flight.
             is_empty = found is None and bool(self.own) and not await self._has_records()
             try:
-                await self._declare(is_empty=is_empty)
+                await self._declare(self.own, self._needing_model, is_empty=is_empty)
             except PermissionDenied:
                 if not is_query:
                     raise
@@ -174,20 +174,38 @@ class AsyncCatalog:
         latest = await self._stored.get_latest(self._key, timeout=left_s(until))
         return latest and _FORMAT.decode(self._stored.key, latest.value)
 
-    def _refuse_eviction(self, found: Declarations | None) -> None:
+    def _refuse_eviction(self, *, has_indexes: bool) -> None:
         settings = self._store.connection.topology.keyspaces.get(self._store.db.name)
-        if settings and settings.evict != "none" and (self.own or (found and found.indexes)):
+        if settings and settings.evict != "none" and has_indexes:
             raise InvalidRequest(
                 f"keyspace {settings.name!r} evicts keys, so an index would lose its entries: keep "
                 "the table in a keyspace without eviction"
             )
 
-    async def _declare(self, *, is_empty: bool) -> None:
-        """Add the program's indexes. They are complete only if the table has never been used."""
+    async def adopt(self, indexes: Sequence[StoredIndex], *, may_be_empty: bool) -> None:
+        """Add those indexes of another table that this one lacks.
+
+        They are incomplete, unless `may_be_empty` is set and the table has never been used.
+        """
+        found, definitions = await self.stored(None), [each.definition for each in indexes]
+        if found is None or not all(map(found.find, definitions)):
+            self._refuse_eviction(has_indexes=bool(indexes))
+            is_empty = may_be_empty and found is None and not await self._has_records()
+            needing_model = [each.definition for each in indexes if each.needs_model]
+            await self._declare(definitions, needing_model, is_empty=is_empty)
+
+    async def _declare(
+        self,
+        definitions: Sequence[Definition],
+        needing_model: Sequence[Definition],
+        *,
+        is_empty: bool,
+    ) -> None:
+        """Add indexes. They are complete only if the table has never been used."""
 
         def declared(old: Declarations | None) -> Declarations:
             return (old or Declarations()).adding(
-                self.own, is_complete=is_empty and old is None, needing_model=self._needing_model
+                definitions, is_complete=is_empty and old is None, needing_model=needing_model
             )
 
         try:

@@ -21,7 +21,7 @@ class Attempt:
     ttl: TTL
     keep_ttl: bool
     is_repair: bool = False
-    """Whether a build makes the write. It checks the record, and removes old entries, by itself."""
+    """Whether a build makes the write. It reports an unfit record by itself."""
     error: KVError | None = None
     """Why the latest step has failed for this record."""
     version: int = 0
@@ -40,7 +40,7 @@ class Attempt:
     @property
     def is_unlisted(self) -> bool:
         """Whether the old version has entries that only a search of its slots can find."""
-        is_left_out = self.is_repair or (self.has_bypassed and self.value is not None)
+        is_left_out = self.has_bypassed and self.value is not None
         return bool(self.old_slots) and not (self.old.has_own_list or is_left_out)
 
     def next_intents(self) -> list[Intent]:
@@ -51,11 +51,7 @@ class Attempt:
             for slot in dict.fromkeys([*old, *plan.current])
             if slot not in plan.inherited or plan.inherited[slot] != plan.current.get(slot)
         ]
-        new = (
-            []
-            if self.is_repair
-            else Intent.split(self.record_id, plan.write, slots, self.committed)
-        )
+        new = Intent.split(self.record_id, plan.write, slots, self.committed)
         self.intents += new
         return new
 

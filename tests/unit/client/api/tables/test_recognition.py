@@ -10,7 +10,7 @@ from kvclient._api.tables.definitions import Definition, Field
 from kvclient._api.tables.entries import EntryList, IndexEntry, WriteId
 from kvclient._api.tables.intents import Intent
 from kvclient._api.tables.layout import Layout
-from kvclient._api.tables.stored_table import (
+from kvclient._api.tables.tools.recognition import (
     declarations_in,
     declared_table,
     is_derived,
