@@ -17,6 +17,7 @@ from unittest import mock
 import kvclient
 from kvclient._calls import call_hook
 from tests.model.calls import NoQuorum, is_transient
+from tests.model.reference.failure import Failure
 from tests.model.reference.layout import Layout
 from tests.model.reference.tables import Page, Query, Record, TableModel, Write, check_page_size
 from tests.model.reference.versions import Interval
@@ -227,6 +228,17 @@ class Tables:
 
         self._call("bypassing a table", store)
         self.model.write([Write(record_id, record, _since(began))])
+
+    def import_file(self, ids: Sequence[str], record: Record) -> None:
+        """Store the same record under some ids with `kvnode import`."""
+        rows = (json.dumps({"key": x, "value": json.dumps(_document(record))}) for x in ids)
+        (self._world.files / "records.jsonl").write_text("\n".join(rows))
+        words = ["import", "records.jsonl", "--prefix", f"{self._name}:", "--keyspace", KEYSPACE]
+        began = time.time()
+        ended = self._world.start_command(words).wait(self._world.health.check)
+        if ended.status:
+            raise Failure("command failed", ended.output)
+        self.model.write([Write(each, record, _since(began)) for each in ids])
 
     def build(self, client: str, watch: Callable[[Any], None] | None = None) -> None:
         self._call("building indexes", lambda _: self.handle(client).build_indexes(watch=watch))

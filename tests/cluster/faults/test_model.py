@@ -10,8 +10,8 @@ from contextlib import ExitStack
 import pytest
 
 from kvclient._api.tables.indexer import Indexer
+from kvclient._api.tables.nominees import Nominees
 from kvclient._api.tables.query import Query
-from kvclient._api.tables.store import TableStore
 from tests.model.reference.failure import Failure
 from tests.model.reference.layout import Layout
 from tests.model.replay import parse_steps
@@ -361,6 +361,7 @@ def test_tables_and_pages_agree_with_the_model_while_a_node_is_down(tmp_path):
         TableRace(seed=2)
         TableBypass(tags='xy', at=1, owner='ann')
         TableBypass(client='async', id='r1', tags='z', owner='ann')
+        TableImport(ids=['r0', 'r2', 'r4'], tags='yz', at=2, owner='ben')
         TableFind(client='new', value='y', start=1, end=3, size=2)
         ListPages(method='items', size=7)
         RangePages(client='async', collection='room', reverse=True, size=5)
@@ -389,29 +390,25 @@ def remove_old_entries_before_the_commit(monkeypatch):
 
 
 def trust_every_entry(monkeypatch):
-    def check_entries(self, entries, indexes, until):
-        records, stale = real(self, entries, indexes, until)
-        for entry in entries:
-            records[entry.slot.record_id].slots.add(entry.slot)
-        return records, stale
+    def note(self, record_id, *read):
+        real(self, record_id, *read)
+        self.records[record_id].slots.update(each.slot for each in self._entries[record_id])
 
-    real = TableStore.check
-    monkeypatch.setattr(TableStore, "check", check_entries)
+    real = Nominees._note
+    monkeypatch.setattr(Nominees, "_note", note)
 
 
 def return_a_record_for_each_entry(monkeypatch):
-    def check_entries(self, entries, indexes, until):
-        counts.update(entry.slot.key for entry in entries)
-        return real_check(self, entries, indexes, until)
+    def read(self, until):
+        counts.update({slot.key: count for slot, count in self._counts.items()})
+        real_read(self, until)
 
-    def matches(self, count, after):
+    def matches(self, *arguments):
         counts.clear()
-        return [
-            each for each in real_matches(self, count, after) for _ in range(counts[each.place])
-        ]
+        return [each for each in real_matches(self, *arguments) for _ in range(counts[each.place])]
 
-    counts, real_check, real_matches = Counter(), TableStore.check, Query._matches
-    monkeypatch.setattr(TableStore, "check", check_entries)
+    counts, real_read, real_matches = Counter(), Nominees.read, Query._matches
+    monkeypatch.setattr(Nominees, "read", read)
     monkeypatch.setattr(Query, "_matches", matches)
 
 
@@ -433,7 +430,7 @@ def test_a_planted_mistake_against_each_promise_of_a_table_is_found(tmp_path):
             f"TableCrash(ids=['r{requests}'], tags='z', requests={requests})\n"
             f"TableWrite(ids=['r{requests}'], tags='z')\n"
             f"TableFind(value='z', size=100)\n"
-            for requests in range(2, 7)
+            for requests in range(3, 8)
         )
     )
 

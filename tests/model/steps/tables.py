@@ -125,7 +125,7 @@ class TableCrash(ChangeStep):
     @classmethod
     def draw(cls, rng, layout):
         fields = _draw_fields(rng)
-        requests = rng.randint(2, 8 * len(fields["ids"]))
+        requests = rng.randint(2, 11 * len(fields["ids"]))
         return cls(client=rng.choice(("a", "b", clients.NEW)), **fields, requests=requests)
 
     def is_possible(self, layout):
@@ -220,6 +220,19 @@ class TableBypass(TableStep):
     def use(self, tables):
         tables.bypass(self.client, self.id, Record(self.tags, self.at, self.owner))
         tables.build(self.client)
+        tables.compare_indexes()
+
+
+@step(per_round=2, is_added=True)
+class TableImport(ChangeStep):
+    """Imports records with the CLI, and compares every index without a build."""
+
+    @classmethod
+    def draw(cls, rng, layout):
+        return cls(ids=rng.sample(IDS, rng.randint(1, len(IDS))), **_draw_record(rng)._asdict())
+
+    def use(self, tables):
+        tables.import_file(self.ids, self.change.record)
         tables.compare_indexes()
 
 
