@@ -202,7 +202,7 @@ class Modification(Generic[T]):
             sleep(max(0, min(pause_s, last_at - monotonic())))
             known, pauses = None, pauses + 1
         raise self._timeout(
-            f"other writes of the key came first {conflicts:,} times"
+            f"other writes of the key came first {conflicts:,} time{'s' * (conflicts > 1)}"
             if conflicts
             else "the client's earlier calls on the key were still running"
         )

@@ -295,8 +295,9 @@ def _remedy(value: object, restored: object) -> str:
     if isinstance(value, dict) and not all(isinstance(name, str) for name in value):
         return "its keys would be text, so declare their type, as in dict[int, str]"
     return (
-        "JSON must hold all of it, it must not be NaN, excluded or init=False, and a validator or "
-        "__post_init__ must leave its own result as it is"
+        "if a validator or __post_init__ changes it, make a new object instead of assigning to it, "
+        "and let that code leave its own result as it is. JSON must also hold all of it, and it "
+        "must not be NaN, excluded or init=False"
     )
 
 

@@ -1,4 +1,4 @@
-"""Parses the cells of the columns that --number and --boolean name.
+"""Parses the cells of the columns that --number, --boolean and --time name.
 
 A number keeps its digits, because it never passes through a float. A cell with more than one
 possible meaning is refused.
@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import math
 import re
+from datetime import date, datetime
 
 from kvnode.cli.exports.expiry import THOUSANDS
 from kvproto.text.exact_json import Number
 
 _NUMBER = re.compile(r"([-+]?)(?=\.?[0-9])([0-9]*)(?:\.([0-9]*))?([eE][-+]?[0-9]+)?")
+_DATE = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
 _BOOLEANS = {
     **dict.fromkeys(("true", "t", "yes", "y", "1"), True),
     **dict.fromkeys(("false", "f", "no", "n", "0"), False),
@@ -56,3 +58,16 @@ def boolean(text: str) -> bool:
             "or leave the cell empty for null"
         )
     return value
+
+
+def time(text: str) -> str:
+    """Return a date, or a time as databases write it, in RFC 3339. Raises ValueError."""
+    try:
+        if _DATE.match(text):
+            kind = date if _DATE.fullmatch(text) else datetime
+            return kind.fromisoformat(text.replace(" UTC", "Z")).isoformat()
+    except ValueError:
+        pass
+    raise ValueError(
+        "is not a time: write it like 2026-12-31 or 2026-12-31T23:59:59Z, or leave the cell empty"
+    )

@@ -154,6 +154,7 @@ class Columns:
         if self._stores_record and (new := [name for name in self.names if name not in names]):
             notes.add(f"columns with the same heading were stored as {_headings(new)}")
         self._parsers = self._find_parsers(names, separator)
+        self._optional = [*self._named_by("optional", options.optional, names)]
         self._unused = [name for name in self.names if name not in self.used]
         if options.is_export and self._unused:
             notes.add(f"these columns were not imported: {_headings(self._unused)}")
@@ -188,22 +189,30 @@ class Columns:
     def _find_parsers(
         self, headings: Sequence[str], separator: str | None
     ) -> dict[str, Callable[[str], Any]]:
-        """Return the parser of each column that --number or --boolean names. Raises BadRow."""
+        """Return the parser of each column that a flag gives a type. Raises BadRow."""
         parsers: dict[str, Callable[[str], Any]] = {}
         types: list[tuple[str, Sequence[str] | None, Callable[[str], Any]]] = [
             ("number", self._options.number, partial(cell_types.number, separator=separator)),
             ("boolean", self._options.boolean, cell_types.boolean),
+            ("time", self._options.time, cell_types.time),
         ]
-        for flag, wanted_names, parse in types:
-            for wanted in wanted_names or ():
-                if (name := self._find(flag, wanted, headings)) is None:
-                    found = _headings(self.names)
-                    raise BadRow(f"there is no column {wanted!r} for --{flag} (found: {found})")
-                if name not in self.used:
-                    raise BadRow(f"--{flag} names column {name!r}, which --value leaves out")
+        for flag, wanted, parse in types:
+            for name in self._named_by(flag, wanted, headings):
                 if parsers.setdefault(name, parse) is not parse:
-                    raise BadRow(f"both --number and --boolean name column {name!r}")
+                    raise BadRow(f"both --{flag} and another type's flag name column {name!r}")
         return parsers
+
+    def _named_by(
+        self, flag: str, wanted_names: Sequence[str] | None, headings: Sequence[str]
+    ) -> Iterator[str]:
+        """Yield the stored columns that a flag names. Raises BadRow."""
+        for wanted in wanted_names or ():
+            if (name := self._find(flag, wanted, headings)) is None:
+                found = _headings(self.names)
+                raise BadRow(f"there is no column {wanted!r} for --{flag} (found: {found})")
+            if name not in self.used:
+                raise BadRow(f"--{flag} names column {name!r}, which --value leaves out")
+            yield name
 
     def row(self, record: Record) -> Row:
         """Convert an input record to the row to store. Raises BadRow if the record is invalid."""
@@ -233,7 +242,7 @@ class Columns:
         return row if key_type is None else self._with_member(row, key_type, record)
 
     def _parsed(self, record: Record) -> Record:
-        """Return a table's record with numbers and booleans in the columns that have them."""
+        """Return a table's record with the types that the flags give its columns."""
         parsed = dict(record)
         for name, parse in self._parsers.items():
             text = record[name].strip()
@@ -245,6 +254,8 @@ class Columns:
 
     def _value(self, record: Record) -> bytes | None:
         if self._stores_record:
+            if empty := [x for x in self._optional if record[x] in (None, "")]:
+                record = {name: cell for name, cell in record.items() if name not in empty}
             return _utf8(mongodb.plain_fields(record) if self._unwraps else record, "row")
         if (name := self._name(VALUE)) in self._parsers:
             return _utf8(record[name], VALUE)  # An empty cell is stored as null.

@@ -44,6 +44,14 @@ def _import(parser: Parser) -> None:
         help="store this column of a table as true or false, and empty cells as null; repeatable",
     )  # fmt: skip
     parser.add_argument(
+        "--time", action="append", metavar="COLUMN",
+        help="store this column of a table in RFC 3339, and empty cells as null; repeatable",
+    )  # fmt: skip
+    parser.add_argument(
+        "--optional", action="append", metavar="COLUMN",
+        help="leave this column's empty cells out, so that a model's default applies; repeatable",
+    )  # fmt: skip
+    parser.add_argument(
         "--last-wins", action="store_true",
         help="if rows with the same key differ, store the last one instead of refusing the file",
     )  # fmt: skip

@@ -17,7 +17,7 @@ from kvnode.cli.errors import UsageError
 from kvnode.cli.exports.columns import Columns, missing_column
 from kvnode.cli.exports.json_values import decode_at
 from kvnode.cli.exports.mongodb import ID_FIELD
-from kvnode.cli.exports.options import Notes, Options
+from kvnode.cli.exports.options import CELL_FLAGS, Notes, Options
 from kvnode.cli.exports.rows import KEY, VALUE, BadLine, BadRow, Row, fields_of
 from kvnode.cli.exports.seen_keys import DistinctKeys
 from kvnode.cli.exports.source import LINE_MAX
@@ -55,10 +55,8 @@ def read(chunks: Iterable[str], options: Options, notes: Notes) -> Iterator[Row]
         BadLine: The text is invalid.
         UsageError: An option applies only to tables.
     """
-    if options.number or options.boolean or options.header_line:
-        raise UsageError(
-            "--number, --boolean and --header-line apply to tables, but this file is JSON"
-        )
+    if options.describes_cells or options.header_line:
+        raise UsageError(f"--header-line, {CELL_FLAGS} apply to tables, but this file is JSON")
     scanner = _Scanner(iter(chunks), has_pairs=options.pairs)
     columns_for = lru_cache(partial(Columns, options=options, notes=notes))
     distinct = DistinctKeys(options)

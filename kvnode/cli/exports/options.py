@@ -9,6 +9,8 @@ from datetime import tzinfo
 from kvnode.cli.data.files import SHOWN_MAX
 from kvnode.cli.errors import UsageError
 
+CELL_FLAGS = "--number, --boolean, --time and --optional"
+
 
 @dataclass(frozen=True, slots=True)
 class Options:
@@ -19,6 +21,8 @@ class Options:
     prefix: bytes = b""
     number: Sequence[str] | None = None
     boolean: Sequence[str] | None = None
+    time: Sequence[str] | None = None
+    optional: Sequence[str] | None = None
     last_wins: bool = False
     ignore_expiry: bool = False
     use_expiry: bool = False
@@ -31,8 +35,15 @@ class Options:
     pairs: bool = False
 
     def __post_init__(self) -> None:
-        if self.is_export and (self.number or self.boolean):
-            raise UsageError("--number and --boolean apply only to a table with --key or --value")
+        if self.is_export and self.describes_cells:
+            raise UsageError(f"{CELL_FLAGS} apply only to a table with --key or --value")
+        if self.optional and self.value is not None:
+            raise UsageError("--optional leaves a field out of a row, so it cannot go with --value")
+
+    @property
+    def describes_cells(self) -> bool:
+        """Whether an option says how to read the cells of a column."""
+        return bool(self.number or self.boolean or self.time or self.optional)
 
     @property
     def is_export(self) -> bool:

@@ -97,6 +97,12 @@ async def _find(arguments: Arguments) -> None:
                     f"no record matches the JSON value {query.value}, but some {advice}"
                 )
             print(f"kvnode: note: other records {advice}", file=sys.stderr)
+        if not count and await text_queries.needs_model(table, query):
+            print(
+                "kvnode: note: no record matches, but the application's model can change this "
+                "field: pass the value as the model stores it",
+                file=sys.stderr,
+            )
 
 
 def _line(record_id: str, value: bytes, *, is_json: bool) -> str:

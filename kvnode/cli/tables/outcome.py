@@ -58,7 +58,7 @@ class IndexOutcome:
 
         def watch(progress: kvclient.BuildProgress) -> None:
             nonlocal done
-            if shown is not None:
+            if shown is not None and progress.records > done:
                 shown.file_done(progress.records - done)
             done = progress.records
 
@@ -99,12 +99,18 @@ class IndexOutcome:
                 f"table {table.name!r} cannot be queried by {listed(names)} until the application "
                 "has called build_indexes()"
             )
+        if paths := [repr(path) for path, is_found in table.has_values.items() if not is_found]:
+            self.notes.append(
+                f"no new record of table {table.name!r} has a value for {listed(paths, last='or')}"
+                ", so an index lacks them all: a field's name must match exactly, and a column "
+                "such as a.b is not nested"
+            )
         names = names_of([each for each in complete_indexes(declarations) if each.needs_model])
         if names and has_new_values:
             self.notes.append(
                 f"the model of table {table.name!r} computes or changes the values of "
-                f"{listed(names)}: call the application's build_indexes(), which checks the new "
-                "records against its validators"
+                f"{listed(names)}: a query can miss a new record whose values it would change, "
+                "until the application has called build_indexes(rewrite=True)"
             )
 
     def report(self) -> None:

@@ -10,6 +10,7 @@ from uuid import UUID, uuid4
 import pytest
 from pydantic import (
     AfterValidator,
+    AliasPath,
     BaseModel,
     ConfigDict,
     Field,
@@ -181,6 +182,18 @@ def test_a_factory_orders_a_record_of_an_older_program_unless_its_result_varies(
     assert ids(new.find(size=1, start=5, end=6, reverse=True)) == [*"ba5"]
     assert ids(new.find(size=1, start=6)) == ["6"]
     assert ids(new.find(number=1)) == [*"ab456"]
+    new.build_indexes()
+    assert db.as_json().get("t:a") == {"rank": 1, "size": 5}
+
+
+def test_a_record_is_found_under_a_field_that_the_model_reads_from_a_path(db):
+    class Flat(BaseModel):
+        city: str = Field("none", validation_alias=AliasPath("address", "city"))
+
+    table = db.table("t", Flat, indexes=each_field("city"))
+    table.put("1", Flat())
+    db.table("t").put("2", {"address": {"city": "Oslo"}})
+    assert (ids(table.find(city="none")), ids(table.find(city="Oslo"))) == (["1"], ["2"])
 
 
 def test_a_query_for_another_value_reads_few_of_the_records_that_get_a_default(db, monkeypatch):

@@ -128,6 +128,25 @@ def test_an_import_indexes_its_records_concurrently_with_writers(cli, db, table,
     assert not [*db.collections("other:")]
 
 
+def test_a_csv_file_with_empty_cells_and_database_times_fits_a_model(cli, db):
+    @dataclass
+    class Account:
+        votes: int = 7
+        seen: datetime | None = None
+        zip: str | None = None
+
+    indexes = {"votes": Index("votes", order="seen"), "zip": Index("zip")}
+    accounts = db.table("accounts", Account, indexes=indexes)
+    assert [*accounts.find(votes=7)] == []
+    rows = "id,votes,seen,Zip\na,7,2020-01-02 10:00:00+00,1\nb,,,2\n"
+    flags = "--key id --prefix accounts: --number votes --optional votes --time seen"
+
+    assert "'zip'" in cli("import", "-", *flags.split(), typed=rows)
+
+    seen = datetime(2020, 1, 2, 10, tzinfo=UTC)
+    assert [*accounts.find(votes=7)] == [("b", Account()), ("a", Account(seen=seen))]
+
+
 def test_an_import_names_the_rows_that_a_table_refuses(cli, db, tmp_path):
     posts = db.table("posts", Post, indexes=POST_INDEXES)
     posts.put("old", Post("bob", 1, datetime.now(UTC)))
@@ -378,7 +397,7 @@ def test_only_the_application_completes_an_index_that_needs_its_model(
     assert states(nodes, db, "users") == {"name": False}
 
     users.build_indexes()
-    assert "build_indexes()" in cli("import", "-", typed=json_lines("users", {"3": {"name": "cy"}}))
+    assert "rewrite=True" in cli("import", "-", typed=json_lines("users", {"3": {"name": "cy"}}))
     cli("export", "--out", tmp_path / "users.jsonl")
     run(nodes, "backup", tmp_path / "backup", "--keyspace", db.name)
     imported, piped, restored, filled = (new_keyspace(client) for _ in range(4))
@@ -432,6 +451,8 @@ def test_a_restore_of_a_backup_under_writes_resumes_after_a_kill_at_any_step(
         with suspended(nodes, *restore, after=after) as process:
             process.kill()
         assert states(nodes, copy, "jobs") == {"state": False, "mail": False}
+        with pytest.raises(kvclient.IndexIncomplete):  # It would complete a part of the table.
+            copy.table("jobs", indexes=INDEXES).build_indexes()
     assert entries(copy, "jobs")
     assert "already complete" not in run(nodes, *restore)
 

@@ -7,7 +7,7 @@ query does, which removes the stale ones.
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
@@ -25,7 +25,7 @@ from kvclient._api.tables.intents import parse_intents
 from kvclient._base.key_names import Entry
 from kvclient._calls import page_tokens
 from kvclient._calls.async_scan_iterators import AsyncListing
-from kvclient.errors import IndexIncomplete, InvalidRequest, MultipleValues, PartialFailure
+from kvclient.errors import IndexIncomplete, InvalidRequest, KVError, MultipleValues, PartialFailure
 from kvclient.results import BuildProgress, Row
 from kvproto.process.real_time import monotonic
 
@@ -117,7 +117,7 @@ class AsyncBuild:
                     partial(Declarations.completing, builds=done)
                 )
             if self._repair.unfit:
-                raise PartialFailure(self._repair.unfit)
+                raise _failure(self._repair.unfit)
             if not self._builds(declarations):
                 return
             at = None
@@ -135,6 +135,7 @@ class AsyncBuild:
         """Announce the build of the incomplete indexes, and wait until every writer knows them."""
         if not builds:
             return builds
+        await self._catalog.refuse_during_restore(None)
         if builds != self._announced:
             await self.announce(builds)
         await self._catalog.wait_for_others(waited_s=monotonic() - self._announced_at)
@@ -248,6 +249,13 @@ class AsyncBuild:
         self._progress = BuildProgress(
             old.records + records, old.indexed + indexed, old.removed + removed, old.cursor
         )
+
+
+def _failure(unfit: Mapping[str | bytes, KVError]) -> PartialFailure:
+    failure = PartialFailure(unfit)
+    records = "1 record" if len(unfit) == 1 else f"{len(unfit):,} records"
+    failure.args = (f"{records} could not be indexed; the first: {next(iter(unfit.values()))}",)
+    return failure
 
 
 def _mark_of(builds: dict[str, str]) -> bytes:

@@ -20,6 +20,7 @@ from kvclient._api.tables.declarations import Declarations, StoredIndex
 from kvclient._api.tables.definitions import Definition, is_record
 from kvclient._api.tables.own_indexes import OwnIndex
 from kvclient._base.background import async_sleep, is_background
+from kvclient._calls import validation
 from kvclient._calls.formats import Format
 from kvclient.errors import (
     IndexIncomplete,
@@ -29,6 +30,7 @@ from kvclient.errors import (
     Unavailable,
     Uncertain,
 )
+from kvproto.formats.reserved import RESTORE_MARKER_KEY
 from kvproto.process.real_time import monotonic, since_boot
 
 INTERVAL_S = 4.0
@@ -89,12 +91,27 @@ class AsyncCatalog:
         if (index := found.find(definition)) is None or not index.is_complete:
             found = await self.read(until, is_query=True)
         if (index := found.find(definition)) is None or not index.is_complete:
+            await self.refuse_during_restore(until)
             raise IndexIncomplete(
                 f"the index {definition.name!r} of table {self._store.layout.table!r} is new or "
                 "has changed, and may lack records: call the table's build_indexes() once, or "
                 "wait until a running build has ended"
             )
         return found, index
+
+    async def refuse_during_restore(self, until: float | None) -> None:
+        """Raise IndexIncomplete if the keyspace has only some records of a backup.
+
+        A user who may not read the restore's marker cannot tell.
+        """
+        marker = validation.get(self._store.db.name, RESTORE_MARKER_KEY, None)
+        await self._store.run([marker], until)
+        if marker.value is not None:
+            raise IndexIncomplete(
+                f"the indexes of table {self._store.layout.table!r} are incomplete until the "
+                f"restore of keyspace {self._store.db.name!r} has ended: if it was interrupted, "
+                "run `kvnode restore` again"
+            )
 
     async def stop_builds(
         self, ids: Collection[str], until: float | None, *, is_committed: bool

@@ -417,7 +417,8 @@ class AsyncTable(Generic[T]):
             PartialFailure: An index cannot hold some records, or their fields would change. A new
                 one stays incomplete. `errors` has up to about 1,000 of their ids. Correct or delete
                 them, and call this again.
-            IndexIncomplete: Other processes keep writing such records.
+            IndexIncomplete: Other processes keep writing such records, or a restore of the keyspace
+                has not ended.
             InvalidRequest: The cursor is invalid, or the table's indexes have changed since.
             KVError: A request failed. The build can be continued or repeated.
         """

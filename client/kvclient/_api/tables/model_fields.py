@@ -47,6 +47,8 @@ class Level(NamedTuple):
     """The types of the value, or of its items."""
     definitions: list[Schema]
     """The schemas to which others refer."""
+    has_alias_path: bool = False
+    """Whether the model can also read it from inside another field, which `step` cannot say."""
 
 
 def levels_of(model: Any, path: str) -> list[Level]:
@@ -68,7 +70,8 @@ def levels_of(model: Any, path: str) -> list[Level]:
             raise TypeError(f"cannot index {path!r}, because the model stores no field {name!r}")
         aliases = [alias for each in members for alias in _aliases(each) if alias != name]
         step = Step((*dict.fromkeys(aliases), name), _default(members[0]["schema"]))
-        levels.append(level(step, [each["schema"] for each in members]))
+        found = level(step, [each["schema"] for each in members])
+        levels.append(found._replace(has_alias_path=any(map(_has_alias_path, members))))
     return levels
 
 
@@ -122,6 +125,12 @@ def _aliases(member: Schema) -> list[str]:
     return [path[0] for path in alias if isinstance(path, list) and len(path) == 1]
 
 
+def _has_alias_path(member: Schema) -> bool:
+    alias = member.get("validation_alias", "")
+    paths = [] if isinstance(alias, str) else alias if isinstance(alias[0], list) else [alias]
+    return any(len(each) > 1 for each in paths)
+
+
 def _default(schema: Schema) -> str:
     """Return a field's default as JSON. A factory is not called, because its result can vary."""
     default = schema.get("default")
@@ -135,9 +144,10 @@ def _kind(path: str, leaves: list[Schema]) -> Kind:
     kinds: set[Kind] = set()
     for leaf in leaves:
         if leaf["type"] in _UNORDERED:
+            found = "an object" if leaf["type"] in _OBJECTS else f"a {leaf['type']}"
             raise TypeError(
-                f"cannot index {path!r}, because it is not text, a number, a boolean, a time or a "
-                "UUID, or a list of those: name a nested field, or store the value in another type"
+                f"cannot index {path!r}, because it is {found}, and not text, a number, a "
+                "boolean, a date, a time or a UUID: name a nested field, or store another type"
             )
         if leaf["type"] in ("enum", "literal"):
             choices = leaf.get("members") or leaf["expected"]

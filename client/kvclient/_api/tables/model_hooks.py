@@ -33,7 +33,7 @@ def own_field(model: Any, path: str) -> OwnField:
     """Return the field that an `Index` names, or raise TypeError if it cannot be indexed."""
     levels = levels_of(model, path)
     field, outer = field_of(path, levels), [x for level in levels[:-1] for x in level.wrappers]
-    is_computed = any(map(_changes, outer))
+    is_computed = any(map(_changes, outer)) or any(each.has_alias_path for each in levels)
     factories = tuple(_factories(levels, is_computed=is_computed))
     configs = [each["config"] for each in outer if "config" in each]
     config = configs[-1] if configs else {}
@@ -52,7 +52,7 @@ def _changes(schema: Schema) -> bool:
 def _factories(levels: Sequence[Level], *, is_computed: bool) -> Iterator[Factory]:
     for depth, level in enumerate(levels[1:]):
         made = [x for x in level.schemas if x.get("default_factory", list) not in _EMPTY]
-        if made:
+        if made or level.has_alias_path:
             takes_data = any(each.get("default_factory_takes_data") for each in made)
             is_uniform = len(level.schemas) == 1 and not (is_computed or takes_data)
             yield Factory(depth, is_uniform)

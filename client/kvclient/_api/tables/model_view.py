@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from kvclient._api.tables.definitions import Definition, Document, Field, Step, document_of
-from kvclient._api.tables.own_indexes import OwnIndex
+from kvclient._api.tables.own_indexes import OwnField, OwnIndex
 from kvclient._calls.formats import Format
 from kvproto.text.exact_json import Number, encode
 
@@ -52,7 +52,7 @@ class ModelView:
     def filled(self, stored: bytes, *, replaces: bool) -> Filled:
         """Add the indexed fields that only the model has. `replaces` also changes stored ones."""
         fields = [
-            (index.definition, field)
+            (index, field)
             for index in self.indexes
             for field in index.fields
             if field.has_hooks or field.factories
@@ -60,6 +60,7 @@ class ModelView:
         read = self.as_read(stored) if fields else None
         if read is None or read == stored or document_of(stored) is None:
             return Filled(stored, {})
+        fields = [each for each in fields if not self._invents_order(*each, stored, read)]
         differing = [field for _, field in fields if _differs(field.stored, stored, read)]
         if copied := [field for _, field in fields if field in differing or field.factories]:
             target, source = (
@@ -70,11 +71,23 @@ class ModelView:
                 _copy(source, target, field.stored.steps, replaces=replaces and field in differing)
             if (after := encode(target)) != before:
                 stored = after.encode(errors="backslashreplace")
-        left = {x: field.stored.path for x, field in fields if _differs(field.stored, stored, read)}
+        left = {
+            x.definition: field.stored.path
+            for x, field in fields
+            if _differs(field.stored, stored, read)
+        }
         return Filled(stored, left)
 
+    def _invents_order(self, index: OwnIndex, field: OwnField, stored: bytes, read: bytes) -> bool:
+        """Return whether a field is an order that a factory such as a clock makes up for a read."""
+        if field is not index.order or field is index.field or not field.factories:
+            return False
+        if field.stored.members(document_of(stored) or {}):
+            return False
+        return not index.has_default_order or _differs(field.stored, read, self.as_read(stored))
 
-def _differs(field: Field, one: bytes, other: bytes) -> bool:
+
+def _differs(field: Field, one: bytes, other: bytes | None) -> bool:
     first, second = (field.keys(document_of(x) or {}, checks_types=False) for x in (one, other))
     return first != second
 

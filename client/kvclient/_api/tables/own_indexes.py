@@ -115,8 +115,9 @@ class OwnIndex:
     @property
     def has_default_order(self) -> bool:
         """Whether a factory may give the order a lasting value, unlike a clock or a new UUID."""
-        order = self.order
-        return bool(order and order.factories and order.stored.kind in {Kind.JSON, *JSON_KINDS})
+        factories = self.order.factories if self.order else ()
+        is_plain = self.order is not None and self.order.stored.kind in {Kind.JSON, *JSON_KINDS}
+        return any(is_plain or not each.is_uniform for each in factories)
 
     def companion(self, factory: Factory) -> Definition:
         """Return the index that holds, under True, the records that get a factory's value."""

@@ -146,7 +146,7 @@ def _key(argument: str, field: Field, value: object) -> bytes:
     try:
         return sort_key(field.kind, value.value if isinstance(value, Enum) else value)
     except TypeError as error:
-        raise TypeError(f"{argument} is compared with the field {field.path!r}: {error}") from None
+        raise TypeError(f"{argument}= does not fit the field {field.path!r}: {error}") from None
     except ValueError as error:
         raise InvalidRequest(f"{argument} is invalid: {error}") from None
 

@@ -1,4 +1,4 @@
-"""The columns that --number and --boolean name."""
+"""The columns that --number, --boolean, --time and --optional name."""
 
 from __future__ import annotations
 
@@ -25,6 +25,32 @@ def test_the_named_columns_of_a_row_are_typed_and_their_empty_cells_are_null():
     assert imported(table, "--key id --number id --number votes --number price --boolean open") == {
         "1": '{"id":1,"Votes":10,"price":1.10,"open":true,"zip":"007"}',
         "2": '{"id":2,"Votes":null,"price":null,"open":null,"zip":""}',
+    }
+
+
+@pytest.mark.parametrize(
+    ("cell", "time"),
+    [
+        ("2020-01-02 10:00:00+00", "2020-01-02T10:00:00+00:00"), ("2020-01-02", "2020-01-02"),
+        ("2020-01-02 10:00:00.5 UTC", "2020-01-02T10:00:00.500000+00:00"),
+        ("2020-01-02 10:00", "2020-01-02T10:00:00"), ("", "null"),
+    ],
+)  # fmt: skip
+def test_a_time_is_stored_as_models_read_it(cell, time):
+    assert stored(cell, "--time") == time
+
+
+@pytest.mark.parametrize("cell", ["01/02/2020", "20200102", "1577959200", "0000-00-00", "infinity"])
+def test_a_cell_that_is_no_certain_time_is_refused(cell):
+    with pytest.raises(BadLine):
+        stored(cell, "--time")
+
+
+def test_an_optional_column_leaves_its_empty_cells_out():
+    flags = "--key id --number n --optional n --optional mail"
+    assert imported("id,n,mail,name\na,,,\nb,0,m,\n", flags) == {
+        "a": '{"id":"a","name":""}',
+        "b": '{"id":"b","n":0,"mail":"m","name":""}',
     }
 
 

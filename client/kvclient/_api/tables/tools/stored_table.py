@@ -41,6 +41,8 @@ class StoredTable:
         self._store = AsyncTableStore(db, self._layout)
         self.indexer = AsyncIndexer(self._store, ModelView(BYTES, []))
         self._catalog = self.indexer.catalog
+        self.has_values: dict[str, bool] = {}
+        """For the path of each indexed field, whether a record that was written has had it."""
 
     def record_id(self, key: bytes) -> bytes:
         """Return the id in a key, or raise InvalidRequest."""
@@ -122,6 +124,9 @@ class StoredTable:
             if (document := document_of(value)) is not None:
                 for error in indexer.refusals(latest, record_id, document).values():
                     raise error
+                for field in (each.definition.field for each in latest):
+                    if not self.has_values.get(field.path):
+                        self.has_values[field.path] = bool(field.members(document))
             return record_id
 
         return check

@@ -61,6 +61,11 @@ async def other_spelling(table: StoredTable, query: Query) -> str | None:
     return spelling if found else None
 
 
+async def needs_model(table: StoredTable, query: Query) -> bool:
+    """Return whether the application's model can store another value than it is given."""
+    return (await _queried(table, query.index)).needs_model
+
+
 async def _queried(table: StoredTable, name: str) -> StoredIndex:
     """Return the latest complete index of a name."""
     indexes = (await table.indexer.catalog.current(None)).indexes
