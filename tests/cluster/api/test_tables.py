@@ -189,8 +189,20 @@ def test_a_query_cleans_up_a_bounded_number_of_entries_and_survives_a_failed_cle
 def test_the_entries_of_expired_records_cost_no_linearizable_read(kit, db, confirmed):
     posts = posts_of(db)
     posts.put_many([*((str(each), post("a"), 10) for each in range(20)), ("z", post("a"))])
-    kit.advance(11)
-    assert (ids(posts.find(tag="a")), confirmed) == (["z"], [])
+    kit.advance(20)
+    assert (ids(posts.find(tag="a")), confirmed, len(entries(db))) == (["z"], [], 1)
+
+
+@pytest.mark.slow
+def test_a_renewed_record_keeps_its_entry_if_a_query_sees_a_delete_that_fails(kit, db, monkeypatch):
+    posts = posts_of(db)
+    posts.put("1", post("a"), ttl=10)
+    posts.touch("1", ttl=60)
+    kit.advance(20)
+    with monkeypatch.context() as patch:
+        patch.setattr(TableStore, "values", lambda *_: [(None, 0)])
+        posts.find(tag="a").page(1)
+    assert ids(posts.find(tag="a")) == ["1"]
 
 
 @pytest.mark.slow

@@ -54,9 +54,10 @@ class _Source(NamedTuple):
 
 @dataclass(slots=True)
 class _Budget:
-    """How many more records a page may confirm."""
+    """How many more records a page may confirm, and how many expired ones it may clean up."""
 
-    left: int
+    confirmed: int
+    expired: int = _MOST_ENTRIES
 
 
 class AsyncQuery(AsyncLoopAdvice, QueryAdvice, Generic[T]):
@@ -232,13 +233,18 @@ class AsyncQuery(AsyncLoopAdvice, QueryAdvice, Generic[T]):
         return entries[-1].slot.key if entries else keys[-1], found
 
     async def _clean_up(self, nominees: AsyncNominees, budget: _Budget) -> None:
-        """Confirm some doubtful records. For the others, a query agrees with a plain get."""
-        if doubtful := nominees.doubtful()[: budget.left]:
-            left, budget.left = budget.left - len(doubtful), 0
-            with suppress(KVError):
-                stale, errors = await nominees.confirm(doubtful, soon(self._until()))
-                await self._store.try_to_run(self._store.deletes(stale), self._until())
-                budget.left = 0 if errors else left
+        """Remove some stale entries. For a record that is not confirmed, the plain get decides."""
+        doubtful, due = nominees.doubtful()[: budget.confirmed], nominees.due()[: budget.expired]
+        if not (doubtful or due):
+            return
+        left = budget.confirmed - len(doubtful), budget.expired - len(due)
+        budget.confirmed = budget.expired = 0  # A cleanup that fails is not tried again.
+        with suppress(KVError):
+            stale, errors = await nominees.confirm(doubtful, soon(self._until()))
+            stale += await nominees.expired(due, soon(self._until()))
+            await self._store.try_to_run(self._store.deletes(stale), self._until())
+            if not errors:
+                budget.confirmed, budget.expired = left
 
     def _as_the_model_reads(
         self, found: Sequence[_Match], selection: Selection, factory: Factory | None

@@ -26,7 +26,7 @@ ABANDONED_MS = 60_000
 """The age from which an entry may be removed although its write could still succeed."""
 MARGIN_MS = 2 * ABANDONED_MS
 """How much later than its record a new entry expires. The record's TTL counts from its commit."""
-_SKEW_MS = 1_000
+_SKEW_MS, _RENEWAL_MS = 1_000, 5_000
 
 _WRITE_ID = struct.Struct(">QQQ8s")
 
@@ -105,6 +105,10 @@ class EntryList(NamedTuple):
     """About when the record expires, or 0 for never."""
     writes: Mapping[str, list[WriteId]]
     """For each index, the write id in each of the record's slots, in their order."""
+
+    def has_expired(self, now_ms: int) -> bool:
+        """Return whether the version expired so long ago that no renewal can be in flight."""
+        return 0 < self.expires_ms < now_ms - _RENEWAL_MS
 
     def encoded(self) -> bytes:
         """Return the list as it is stored. Most entries share a write id, which is stored once."""

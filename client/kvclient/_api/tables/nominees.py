@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from kvclient._api.tables.declarations import StoredIndex
 from kvclient._api.tables.definitions import document_of
-from kvclient._api.tables.entries import IndexEntry, Slots, removable
+from kvclient._api.tables.entries import EntryList, IndexEntry, RecordState, Slots, removable
 from kvclient._api.tables.layout import Slot
 from kvclient._api.tables.store import TableStore
 from kvclient.errors import InvalidRequest, KVError
@@ -53,20 +53,42 @@ class Nominees:
         every = {slot for own in slots.values() for slot in own}
         self.records[record_id] = Nominee(value, timestamp, slots, every)
 
-    def doubtful(self) -> list[bytes]:
-        """Return the ids of the records that seem to have a stale entry, or two for one slot.
+    def due(self) -> list[bytes]:
+        """Return the ids of the absent records whose entries show that they were due to expire."""
+        now_ms = self._store.connection.wall_ms()
+        return [
+            record_id
+            for record_id, entries in self._entries.items()
+            if self.records[record_id].value is None
+            and all(each.write.was_due(now_ms) for each in entries)
+        ]
 
-        The most recently written come first, because only their writes can still fail. The entries
-        of a record that has expired are about to follow it, and are left alone.
+    def expired(self, ids: Sequence[bytes], until: float | None) -> list[IndexEntry]:
+        """Return those entries of due records whose lists show that they have expired."""
+        found: list[IndexEntry] = []
+        now_ms = self._store.connection.wall_ms()
+        for record_id, stored in zip(ids, self._store.lists(ids, until), strict=True):
+            if isinstance(stored, EntryList) and stored.has_expired(now_ms):
+                listed = RecordState(entry_list=stored).committed
+                found += [each for each in self._entries[record_id] if each.write in listed]
+        return found
+
+    def doubtful(self) -> list[bytes]:
+        """Return the ids of the other records that seem to have a stale entry, or two for a slot.
+
+        The most recently written come first, because only their writes can still fail.
         """
-        now_ms, ids = self._store.connection.wall_ms(), []
-        for record_id, entries in self._entries.items():
-            record = self.records[record_id]
-            if record.value is None and all(each.write.was_due(now_ms) for each in entries):
-                continue
-            if any(self._counts[x.slot] > 1 or x.slot not in record.slots for x in entries):
-                ids.append(record_id)
+        due = {*self.due()}
+        ids = [
+            record_id
+            for record_id, entries in self._entries.items()
+            if record_id not in due and any(map(self._seems_stale, entries))
+        ]
         return sorted(ids, key=lambda each: self.records[each].timestamp, reverse=True)
+
+    def _seems_stale(self, entry: IndexEntry) -> bool:
+        slots = self.records[entry.slot.record_id].slots
+        return self._counts[entry.slot] > 1 or entry.slot not in slots
 
     def confirm(
         self, ids: Sequence[bytes], until: float | None

@@ -56,9 +56,10 @@ class _Source(NamedTuple):
 
 @dataclass(slots=True)
 class _Budget:
-    """How many more records a page may confirm."""
+    """How many more records a page may confirm, and how many expired ones it may clean up."""
 
-    left: int
+    confirmed: int
+    expired: int = _MOST_ENTRIES
 
 
 class Query(LoopAdvice, QueryAdvice, Generic[T]):
@@ -234,13 +235,18 @@ class Query(LoopAdvice, QueryAdvice, Generic[T]):
         return entries[-1].slot.key if entries else keys[-1], found
 
     def _clean_up(self, nominees: Nominees, budget: _Budget) -> None:
-        """Confirm some doubtful records. For the others, a query agrees with a plain get."""
-        if doubtful := nominees.doubtful()[: budget.left]:
-            left, budget.left = budget.left - len(doubtful), 0
-            with suppress(KVError):
-                stale, errors = nominees.confirm(doubtful, soon(self._until()))
-                self._store.try_to_run(self._store.deletes(stale), self._until())
-                budget.left = 0 if errors else left
+        """Remove some stale entries. For a record that is not confirmed, the plain get decides."""
+        doubtful, due = nominees.doubtful()[: budget.confirmed], nominees.due()[: budget.expired]
+        if not (doubtful or due):
+            return
+        left = budget.confirmed - len(doubtful), budget.expired - len(due)
+        budget.confirmed = budget.expired = 0  # A cleanup that fails is not tried again.
+        with suppress(KVError):
+            stale, errors = nominees.confirm(doubtful, soon(self._until()))
+            stale += nominees.expired(due, soon(self._until()))
+            self._store.try_to_run(self._store.deletes(stale), self._until())
+            if not errors:
+                budget.confirmed, budget.expired = left
 
     def _as_the_model_reads(
         self, found: Sequence[_Match], selection: Selection, factory: Factory | None
