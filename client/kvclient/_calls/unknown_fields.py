@@ -29,7 +29,11 @@ from collections.abc import (
     Sequence,
     Set,
 )
+from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass, field
+from functools import reduce
+from operator import getitem
 from typing import Any, NamedTuple
 
 
@@ -124,9 +128,24 @@ def unknown_fields(
     kept = {id(each.old) for each in certain}
     doubtful += [each.old for each in matches]
     return (
-        [UnknownField(each.target, *item) for each in certain for item in each.old.unknown.items()],
+        [UnknownField(each.target, *item) for each in certain for item in _carried(each).items()],
         [each for each in doubtful if each.unknown and id(each) not in kept],
     )
+
+
+def _carried(match: _Match) -> dict[str, Any]:
+    """Return an object's unknown fields. Where an `AliasPath` reads one, it gets the new value."""
+    old, unknown = match.old, dict(match.old.unknown)
+    for name in match.target if unknown else ():
+        if match.target[name] == old.plain.get(name):
+            continue
+        for root, *inner, leaf in _alias_paths(old.value, name):
+            with suppress(LookupError, TypeError):  # The stored value need not have the path.
+                content = deepcopy(unknown[root])
+                holder = reduce(getitem, inner, content)
+                if holder[leaf] != match.target[name]:
+                    holder[leaf], unknown[root] = match.target[name], content
+    return unknown
 
 
 def _by_identity(old: Original) -> dict[int, Original]:
@@ -296,9 +315,20 @@ def _elements(value: Any, plain: list[Any]) -> list[Any]:
 
 def _alias(value: Any, name: str) -> str:
     """Return the other name under which a field may be stored."""
-    declared = getattr(type(value), "__pydantic_fields__", {}).get(name)
-    alias = declared and declared.validation_alias
+    alias = _validation_alias(value, name)
     return alias if isinstance(alias, str) else name
+
+
+def _alias_paths(value: Any, name: str) -> list[list[Any]]:
+    """Return the paths into other fields from which a field may be read."""
+    alias = _validation_alias(value, name)
+    paths = (getattr(each, "path", []) for each in getattr(alias, "choices", [alias]))
+    return [each for each in paths if len(each) > 1]
+
+
+def _validation_alias(value: Any, name: str) -> object:
+    declared = getattr(type(value), "__pydantic_fields__", {}).get(name)
+    return declared and declared.validation_alias
 
 
 def _unwrapped(value: Any) -> Any:

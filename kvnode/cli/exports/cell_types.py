@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import math
 import re
-from datetime import date, datetime
+from contextlib import suppress
+from datetime import UTC, date, datetime, timedelta
 
 from kvnode.cli.exports.expiry import THOUSANDS
 from kvproto.text.exact_json import Number
@@ -62,12 +63,14 @@ def boolean(text: str) -> bool:
 
 def time(text: str) -> str:
     """Return a date, or a time as databases write it, in RFC 3339. Raises ValueError."""
-    try:
+    with suppress(ValueError, OverflowError):
+        if _DATE.fullmatch(text):
+            return date.fromisoformat(text).isoformat()
         if _DATE.match(text):
-            kind = date if _DATE.fullmatch(text) else datetime
-            return kind.fromisoformat(text.replace(" UTC", "Z")).isoformat()
-    except ValueError:
-        pass
+            at = datetime.fromisoformat(text.replace(" UTC", "Z"))
+            # The offset of a historical time can have seconds, which RFC 3339 lacks.
+            has_seconds = (at.utcoffset() or timedelta()).seconds % 60
+            return (at.astimezone(UTC) if has_seconds else at).isoformat()
     raise ValueError(
         "is not a time: write it like 2026-12-31 or 2026-12-31T23:59:59Z, or leave the cell empty"
     )

@@ -254,7 +254,7 @@ class Columns:
 
     def _value(self, record: Record) -> bytes | None:
         if self._stores_record:
-            if empty := [x for x in self._optional if record[x] in (None, "")]:
+            if empty := [x for x in self._optional if _is_empty(record[x])]:
                 record = {name: cell for name, cell in record.items() if name not in empty}
             return _utf8(mongodb.plain_fields(record) if self._unwraps else record, "row")
         if (name := self._name(VALUE)) in self._parsers:
@@ -350,6 +350,10 @@ def _ambiguous_expiry(name: str) -> BadRow:
         f"column {name!r} may or may not be the expiry of each row. If it is, pass --use-expiry, "
         "which also skips rows that have expired. If it is ordinary data, pass --ignore-expiry"
     )
+
+
+def _is_empty(cell: Any) -> bool:
+    return cell is None or (isinstance(cell, str) and not cell.strip())
 
 
 def _text(cell: Any) -> str:

@@ -192,8 +192,11 @@ def test_a_record_is_found_under_a_field_that_the_model_reads_from_a_path(db):
 
     table = db.table("t", Flat, indexes=each_field("city"))
     table.put("1", Flat())
-    db.table("t").put("2", {"address": {"city": "Oslo"}})
+    db.table("t").put("2", {"address": {"city": "Oslo", "zip": "0150"}})
     assert (ids(table.find(city="none")), ids(table.find(city="Oslo"))) == (["1"], ["2"])
+    table.modify("2", lambda old: old.model_copy(update={"city": "Bergen"}))
+    assert db.as_json().get("t:2")["address"] == {"city": "Bergen", "zip": "0150"}
+    assert ids(table.find(city="Bergen")) == ["2"]
 
 
 def test_a_query_for_another_value_reads_few_of_the_records_that_get_a_default(db, monkeypatch):

@@ -110,7 +110,7 @@ class AsyncCatalog:
             raise IndexIncomplete(
                 f"the indexes of table {self._store.layout.table!r} are incomplete until the "
                 f"restore of keyspace {self._store.db.name!r} has ended: if it was interrupted, "
-                "run `kvnode restore` again"
+                "repeat it, or finish it with `kvnode restore --missing` and no --prefix"
             )
 
     async def stop_builds(

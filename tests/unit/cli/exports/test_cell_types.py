@@ -33,6 +33,7 @@ def test_the_named_columns_of_a_row_are_typed_and_their_empty_cells_are_null():
     [
         ("2020-01-02 10:00:00+00", "2020-01-02T10:00:00+00:00"), ("2020-01-02", "2020-01-02"),
         ("2020-01-02 10:00:00.5 UTC", "2020-01-02T10:00:00.500000+00:00"),
+        ("1890-01-02 10:00:00+00:53:28", "1890-01-02T09:06:32+00:00"),
         ("2020-01-02 10:00", "2020-01-02T10:00:00"), ("", "null"),
     ],
 )  # fmt: skip
@@ -48,7 +49,7 @@ def test_a_cell_that_is_no_certain_time_is_refused(cell):
 
 def test_an_optional_column_leaves_its_empty_cells_out():
     flags = "--key id --number n --optional n --optional mail"
-    assert imported("id,n,mail,name\na,,,\nb,0,m,\n", flags) == {
+    assert imported("id,n,mail,name\na,, ,\nb,0,m,\n", flags) == {
         "a": '{"id":"a","name":""}',
         "b": '{"id":"b","n":0,"mail":"m","name":""}',
     }
