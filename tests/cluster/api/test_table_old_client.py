@@ -22,7 +22,7 @@ posts = db.table("posts", Post, indexes=INDEXES)
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_both_clients_share_the_indexes_that_the_older_one_has_declared(tmp_path, monkeypatch):
     def as_released(*lines):
         run(tree.python(CONNECT + "\n".join(lines), kit.seeds))
