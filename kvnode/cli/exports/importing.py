@@ -2,7 +2,7 @@
 
 A file is checked completely before anything is stored; from a pipe, the rows above a bad line are
 stored. Many rows are written at once, but the last row of a key always wins. Memory is bounded by
-the writes in flight, plus 8 bytes per key. However the import ends, it reports what was stored.
+the writes in flight, plus 24 bytes per key. However the import ends, it reports what was stored.
 
 Records are written through their tables (kvnode.cli.tables.writer). The export of a table also has
 its entries, which are skipped, and its declarations, whose indexes are added to the table's.
