@@ -29,6 +29,7 @@ SAFE = {
     "omit --config, or choose another directory": "the cluster that is there is not touched",
     "omit --regions, or choose another directory": "the cluster that is there is not touched",
     "delete its data directory, and start it again": "the cluster has declared that data void",
+    "restore it into a new keyspace with --into": "the running keyspace is not touched",
     "{} is invalid, so remove it": "links.json holds only simulated delays and cuts",
     "to the existing nodes, run `kvnode remove {}`": "its copies go to others before it leaves",
     "or run `kvnode region remove {}`": "the other regions get its writes before it leaves",

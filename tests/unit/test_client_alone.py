@@ -34,7 +34,8 @@ begun_with = set(sys.modules)  # what .pth files of the environment load is not 
 IMPORT_ALL = """
 import kvclient
 plugin = "kvclient.testing.fixture", "kvclient.testing._url_guard"
-of_models = "kvclient._calls.models", "kvclient._api.tables.model_fields"
+of_tables = "kvclient._api.tables.model_fields", "kvclient._api.tables.model_hooks"
+of_models = "kvclient._calls.models", *of_tables
 for found in pkgutil.walk_packages(kvclient.__path__, "kvclient."):
     if found.name not in (*plugin, "kvclient.django", *of_models):
         importlib.import_module(found.name)

@@ -16,6 +16,8 @@ CHANGED_ARGUMENTS = {
     for name in ("self", mapping, "named")
 }
 """The deliberate changes, each of which the changelog lists with its upgrade step."""
+INTERNAL_ARGUMENTS = {(f"{prefix}Table.__init__", "has_hooks") for prefix in ("", "Async")}
+"""Changes to a constructor that takes private types, and that only the client calls."""
 
 
 def load(tree):
@@ -25,7 +27,8 @@ def load(tree):
 
 def is_deliberate(change):
     argument = getattr(change.old_value, "name", None)
-    return (".".join(change.obj.path.split(".")[-2:]), argument) in CHANGED_ARGUMENTS
+    name = ".".join(change.obj.path.split(".")[-2:])
+    return (name, argument) in CHANGED_ARGUMENTS | INTERNAL_ARGUMENTS
 
 
 def breaks(released, tree):

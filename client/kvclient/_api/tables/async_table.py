@@ -201,7 +201,7 @@ class AsyncTable(Generic[T]):
         ((name, value),) = index.items()
         validation.timeout_seconds(timeout, 0)
         selection = Selection.of(self._indexes[name], value, start, end, reverse=reverse)
-        return AsyncQuery(self._indexer, selection, timeout)
+        return AsyncQuery(self._indexer, self._format, selection, timeout)
 
     async def put(
         self,

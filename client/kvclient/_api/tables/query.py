@@ -70,10 +70,15 @@ class Query(LoopAdvice, QueryAdvice, Generic[T]):
     others first, and then raises.
     """
 
-    def __init__(self, indexer: Indexer, selection: Selection, timeout: float | None) -> None:
+    def __init__(
+        self,
+        indexer: Indexer,
+        value_format: Format[T],
+        selection: Selection,
+        timeout: float | None,
+    ) -> None:
         self._store, self._catalog, self._model = indexer.store, indexer.catalog, indexer.model
-        self._format: Format[T] = indexer.model.value_format
-        self._selection, self._timeout = selection, timeout
+        self._format, self._selection, self._timeout = value_format, selection, timeout
 
     @hide_catch_alls
     def page(  # noqa: D417 -- the catch-all parameter is hidden

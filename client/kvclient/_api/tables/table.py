@@ -200,7 +200,7 @@ class Table(Generic[T]):
         ((name, value),) = index.items()
         validation.timeout_seconds(timeout, 0)
         selection = Selection.of(self._indexes[name], value, start, end, reverse=reverse)
-        return Query(self._indexer, selection, timeout)
+        return Query(self._indexer, self._format, selection, timeout)
 
     def put(
         self,

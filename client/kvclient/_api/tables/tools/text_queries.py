@@ -16,6 +16,7 @@ from kvclient._api.tables.selection import Selection
 from kvclient._api.tables.sort_keys import Kind, parsed
 from kvclient._api.tables.tools.descriptions import names_of
 from kvclient._api.tables.tools.stored_table import StoredTable
+from kvclient._calls.formats import BYTES
 from kvclient.errors import IndexIncomplete, InvalidRequest
 
 _JSON_SCALAR = re.compile(r'true|false|-?(0|[1-9]\d*)(\.\d+)?([eE][-+]?\d+)?|".*"', re.ASCII)
@@ -45,7 +46,7 @@ async def find(table: StoredTable, query: Query) -> AsyncIterator[tuple[str, byt
     try:
         value = _value(field, query.value)
         selection = Selection.of(OwnIndex.of(definition), value, start, end, reverse=query.reverse)
-        async for each in AsyncQuery[bytes](table.indexer, selection, None):
+        async for each in AsyncQuery[bytes](table.indexer, BYTES, selection, None):
             yield each
     except TypeError as error:
         raise InvalidRequest(str(error)) from None
