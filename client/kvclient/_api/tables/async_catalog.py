@@ -102,7 +102,7 @@ class AsyncCatalog:
     async def refuse_during_restore(self, until: float | None) -> None:
         """Raise IndexIncomplete if the keyspace has only some records of a backup.
 
-        A user who may not read the restore's marker cannot tell.
+        The check is skipped for a user who has no right to read the restore's marker.
         """
         marker = validation.get(self._store.db.name, RESTORE_MARKER_KEY, None)
         await self._store.run([marker], until)
